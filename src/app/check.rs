@@ -359,7 +359,7 @@ impl Inspection {
         let is_embedded = |outbox: &OutboxHandle| {
             self.registry
                 .outbox(outbox.name())
-                .is_some_and(|entry| entry.embedded)
+                .is_some_and(|entry| entry.is_embedded())
         };
         config.file.is_none() && !self.outboxes.is_empty() && self.outboxes.iter().all(is_embedded)
     }

@@ -1,17 +1,17 @@
 //! The sink registry, which decides which sinks get a row, whether or not an instance serves them.
 //!
-//! The registry holds several kinds of documents, distinguished by `_id`:
+//! The registry holds several kinds of documents, distinguished by `_id`. Each is read and edited
+//! through one [type](records).
 //!
-//! - `{ collection, sink }` and `{ outbox }`: [registrations and outboxes](records), the latter
-//!   with their [manifests](manifest)
-//! - `{ sink }`: a pause with its [canary](admin::canary), a *hold* (which stops sending while an
-//!   operator discards deliveries) and the time of the last retry request, for all outboxes
-//! - `{ secret }`: the key with which consoles mask event data
-//! - `{ streak }`: how many messages in a row a sink has failed to deliver
+//! - `{ collection, sink }`: a [registration](StoredSink)
+//! - `{ outbox }`: an [outbox](OutboxRecord), with its [manifest]
+//! - `{ sink }`: a pause with its [canary](admin::canary), and [other controls](SinkControls)
+//! - `{ secret }`: the key with which consoles mask event data. Only they use it
+//! - `{ streak }`: how many messages [in a row](StreakRecord) a sink has failed to deliver
 //! - `{ consumers }`: the partitions of a sink that have had [consumers]
 //! - `{ health, instance }`: the [health report](health) of a sink on one instance
-//! - `{ cursor }` and `{ watermark }`: the positions of an ordered sink
-//! - `{ approval, .. }`: an operator's approval
+//! - `{ cursor }` and `{ watermark }`: the [positions](cursors) of an ordered sink
+//! - `{ approval, .. }`: an operator's [approval](records::Approval)
 //!
 //! Registering only adds, and nothing expires: only an operator [removes](removal) a route. Every
 //! instance polls the registry, and checks it again before it completes rows.
@@ -22,7 +22,7 @@ pub(crate) mod cache;
 mod consumers;
 pub mod cursors;
 pub mod discovery;
-pub mod edit;
+mod edit;
 mod health;
 mod issue;
 mod limit;
@@ -41,10 +41,10 @@ mod tests;
 use std::{fmt::Display, time::Duration};
 
 use crate::registry::snapshot::REGISTRY_MAX_AGE;
-use bson::{Bson, DateTime, Document, doc};
+use bson::{DateTime, Document, deserialize_from_document};
 use toa_outbox_core::{
     error::{Error, Result},
-    model::{pause::Pause, route::RouteId, row::Date, sink::Order},
+    model::{pause::Pause, route::RouteId, sink::Order},
     store::{
         DatabaseRef,
         documents::{Query, REGISTRY_COLLECTION, outbox_id},
@@ -52,7 +52,7 @@ use toa_outbox_core::{
     util::clock::{BootInstant, millis},
 };
 
-use edit::{EditResult, array, entries_for, remove_entries, set_default, set_optional};
+use records::{Lossless, OutboxRecord, SinkControls, StoredRoute, StoredSink, StreakRecord};
 
 pub(crate) use consumers::ConsumerHistory;
 pub(crate) use health::ISSUE_TTL;
@@ -99,105 +99,103 @@ impl RegistrationRequest {
     }
 
     /// Returns the order of the stored `sink` if it conflicts with the requested one.
-    fn conflict(&self, sink: &Document) -> Option<Order> {
-        let has_routes = sink
-            .get_array("routes")
-            .is_ok_and(|routes| !routes.is_empty());
-        let without_cursor = [Order::None, Order::Key].map(Order::name);
-        let registered = match sink.get_str("order") {
-            Ok(name) if without_cursor.contains(&name) => Order::None,
+    fn conflict(&self, sink: &StoredSink) -> Option<Order> {
+        let registered = match sink.known_order() {
+            Some(Order::None | Order::Key) => Order::None,
             _ => Order::Commit,
         };
-        (has_routes && registered.has_cursor() != self.order.has_cursor()).then_some(registered)
+        let differs = registered.has_cursor() != self.order.has_cursor();
+        (differs && !sink.routes.is_empty()).then_some(registered)
     }
 
     /// Adds the routes to the stored `sink`. If that has none, it also gets the `inherited` ones.
-    fn apply(&self, sink: &mut Document, inherited: &[RouteId], now: DateTime) -> EditResult {
-        sink.insert("kind", self.kind);
-        sink.insert("order", self.order.name());
-        set_optional(sink, "mandatory", self.mandatory);
-        set_optional(sink, "abandonAfter", self.grace.map(millis));
+    fn apply(&self, sink: &mut StoredSink, inherited: &[RouteId], now: DateTime) {
+        sink.kind = Some(self.kind.to_owned());
+        sink.order = Some(self.order.name().to_owned());
+        sink.mandatory = self.mandatory;
+        sink.abandon_after = self.grace.map(millis);
         // A relay of the previous release would abandon the sink by this.
-        sink.remove("grace");
-        sink.remove("abandoned");
-        set_default(sink, "activeAt", now);
+        sink.legacy_grace = None;
+        sink.abandoned = false;
+        sink.active_at.get_or_insert(now);
 
         let mut routes = self.routes.clone();
-        if array(sink, "routes")?.is_empty() {
-            sink.insert("since", now);
+        if sink.routes.is_empty() {
+            sink.since = Some(now);
             routes.extend_from_slice(inherited);
         }
 
         // A route that is registered again keeps the time of its first registration.
-        let mut entries = Vec::new();
+        let replaced: Vec<_> = sink
+            .routes
+            .extract_if(.., |entry| routes.contains(&entry.route))
+            .collect();
         for route in &routes {
-            let since = entries_for(sink, "routes", route)?
-                .filter_map(|entry| get_datetime(entry, "since"))
-                .min()
-                .unwrap_or(now);
-            entries.push(doc! { "route": route.to_string(), "at": now, "since": since }.into());
+            let since = replaced
+                .iter()
+                .filter(|entry| entry.route == *route)
+                .filter_map(|entry| entry.since)
+                .min();
+            sink.routes.push(Lossless::new(StoredRoute {
+                route: route.clone(),
+                at: now,
+                since: since.or(Some(now)),
+            }));
         }
-        remove_entries(sink, "routes", &routes)?.extend::<Vec<Bson>>(entries);
-        remove_entries(sink, "removed", &routes)?;
-        Ok(())
+        sink.removed.retain(|entry| !routes.contains(&entry.route));
     }
 }
 
 impl RegistrySnapshot {
     /// Decodes a registry document into the snapshot. The fields of its `_id` tell its kind; see
     /// the [module documentation](self). Ignores unknown kinds.
-    fn insert(&mut self, mut document: Document) -> bson::error::Result<()> {
-        let id = document.get_document("_id").ok();
-        let key = |field| id?.get_str(field).ok().map(str::to_owned);
+    fn insert(&mut self, document: Document) -> bson::error::Result<()> {
+        let Ok(id) = document.get_document("_id") else {
+            return Ok(());
+        };
+        let key = |field| id.get_str(field).ok().map(str::to_owned);
 
         if let Some(outbox) = key("outbox") {
-            self.outboxes
-                .insert(outbox, records::OutboxRecord::parse(document)?);
+            self.outboxes.insert(outbox, OutboxRecord::parse(document)?);
         } else if let Some(sink) = key("consumers") {
             self.consumers
-                .insert(sink, bson::deserialize_from_document(document)?);
+                .insert(sink, deserialize_from_document(document)?);
         } else if let Some(sink) = key("streak") {
-            self.streaks
-                .insert(sink, streaks::parse(&document).unwrap_or_default());
-        } else if id.is_some_and(|id| id.contains_key("collection")) {
-            // A registration. If its delivery order is one that only a newer release knows, note
-            // that instead of failing, so that only this sink's outboxes become unusable. A sink
-            // without routes was removed, and its order no longer matters.
-            let unknown = records::take_unknown::<Order>(&mut document, "order");
-            let sink: records::StoredSink = bson::deserialize_from_document(document)?;
-            if let Some(setting) = unknown.filter(|_| !sink.routes.is_empty()) {
-                self.unknown.insert(sink.id.clone(), setting);
-            }
-            self.stored.insert(sink.id.clone(), sink);
-        } else {
-            if let Some(sink) = key("sink") {
-                self.add_controls(sink, &document);
-            }
-
-            // Health reports, and the issues in cursors. Each call ignores other kinds of
-            // documents.
-            self.add_report(&document);
-            self.issues
-                .extend(cursors::parse_issues(&document).unwrap_or_default());
-            // A cursor's `toaRow` is the last row of the Toa framework that its sink has received.
-            self.toa_rows
-                .extend(id.cloned().zip(document.get("toaRow").cloned()));
+            let record: StreakRecord = deserialize_from_document(document)?;
+            self.streaks.insert(sink, record.get().unwrap_or_default());
+        } else if id.contains_key("collection") {
+            self.add_registration(deserialize_from_document(document)?);
+        } else if let Some(sink) = key("sink") {
+            self.add_controls(sink, &deserialize_from_document(document)?);
+        } else if let Some((sink, instance)) = key("health").zip(key("instance")) {
+            self.add_report(sink, instance, deserialize_from_document(document)?);
+        } else if let Some((outbox, sink)) = cursors::parse_id(id) {
+            self.add_cursor(outbox, sink, deserialize_from_document(document)?);
         }
         Ok(())
     }
 
-    /// Adds the pause, the requests and the hold of `sink`, as far as `document` has them.
-    fn add_controls(&mut self, sink: String, document: &Document) {
-        if let Some(pause) = parse_pause(document) {
+    fn add_registration(&mut self, sink: StoredSink) {
+        // A setting from a newer release makes only this sink's outboxes unusable. A sink without
+        // routes was removed, and its settings no longer matter.
+        if let Some(setting) = sink.unknown_setting().filter(|_| !sink.routes.is_empty()) {
+            self.unknown.insert(sink.id.clone(), setting);
+        }
+        self.stored.insert(sink.id.clone(), sink);
+    }
+
+    fn add_controls(&mut self, sink: String, controls: &SinkControls) {
+        let now = DateTime::from_millis(self.read_at);
+        if let Some(pause) = controls.pause() {
             self.paused.insert(sink.clone(), pause);
         }
-        if let Some(id) = admin::canary::parse_open_request(document) {
+        if let Some(id) = controls.open_canary(now) {
             self.canary_requests.insert(sink.clone(), id);
         }
-        if let Some(retry_at) = get_date(document, "retryAt") {
-            self.retry_requests.insert(sink.clone(), retry_at);
+        if let Some(retry_at) = controls.retry_at {
+            self.retry_requests.insert(sink.clone(), retry_at.into());
         }
-        if get_datetime(document, "heldUntil") > get_datetime(document, "now") {
+        if controls.held_until.is_some_and(|until| until > now) {
             self.held.insert(sink);
         }
     }
@@ -244,25 +242,25 @@ impl Registry {
         let adds_routes = snapshot.adds_routes(request);
         let upsert = self.upsert("registering a sink", &id, |sink, now| {
             if let Some(order) = request.conflict(sink) {
-                return Ok(Err(order));
+                return Err(order);
             }
-            request.apply(sink, &inherited, now)?;
+            request.apply(sink, &inherited, now);
             if adds_routes {
-                sink.insert("activeAt", now.saturating_add_duration(REGISTRY_MAX_AGE));
+                sink.active_at = Some(now.saturating_add_duration(REGISTRY_MAX_AGE));
             }
-            Ok(Ok(()))
+            Ok(())
         });
         upsert.await?.map_err(|order| request.order_error(order))
     }
 
     /// Makes a sink active after `delay`, unless it is active sooner.
     pub(crate) async fn activate(&self, id: &RegistrationId, delay: Duration) -> Result<()> {
-        self.update("activating a sink", &id.encode(), |sink, now| {
+        let id = id.encode();
+        self.update("activating a sink", &id, |sink: &mut StoredSink, now| {
             let active_at = now.saturating_add_duration(delay);
-            if get_datetime(sink, "activeAt").is_none_or(|stored| active_at < stored) {
-                sink.insert("activeAt", active_at);
+            if sink.active_at.is_none_or(|stored| active_at < stored) {
+                sink.active_at = Some(active_at);
             }
-            Ok(())
         })
         .await
     }
@@ -270,15 +268,10 @@ impl Registry {
     /// Marks a handler as abandoned, unless an instance has registered it since `handler` was read.
     pub(crate) async fn abandon(&self, handler: &SinkRecord) -> Result<()> {
         let id = handler.source().encode();
-        self.update("abandoning a handler", &id, |sink, _| {
-            let registered_at = array(sink, "routes")?
-                .iter()
-                .filter_map(|entry| get_date(entry.as_document()?, "at"))
-                .max();
-            if registered_at == Some(handler.registered_at) {
-                sink.insert("abandoned", true);
+        self.update("abandoning a handler", &id, |sink: &mut StoredSink, _| {
+            if sink.registered_at().map(Into::into) == Some(handler.registered_at) {
+                sink.abandoned = true;
             }
-            Ok(())
         })
         .await
     }
@@ -311,9 +304,7 @@ impl Registry {
             ..self.empty_snapshot().await?
         };
 
-        for mut document in documents {
-            // Health reports and order losses expire relative to this field.
-            document.insert("now", DateTime::from_millis(read_at));
+        for document in documents {
             let id = document.get("_id").cloned().unwrap_or_default();
             // Ignoring a damaged registration would complete rows without its sink.
             snapshot
@@ -351,49 +342,12 @@ impl Registry {
 
     /// Pauses a sink on all instances. An existing pause is left unchanged.
     pub(crate) async fn pause(&self, sink: &str, pause: &Pause) -> Result<()> {
-        let fields = encode_pause(pause);
-        self.upsert("pausing a sink", &pause_id(sink), |stored, _| {
-            if !stored.contains_key("paused") {
-                stored.extend(fields.clone());
+        let id = SinkControls::id(sink);
+        self.upsert("pausing a sink", &id, |controls: &mut SinkControls, _| {
+            if controls.paused.is_absent() {
+                controls.set_pause(pause);
             }
-            Ok(())
         })
         .await
     }
-}
-
-fn pause_id(sink: &str) -> Document {
-    doc! { "sink": sink }
-}
-
-/// Returns the fields of a pause document.
-fn encode_pause(pause: &Pause) -> Document {
-    doc! { "paused": {
-        "circuit": &pause.circuit,
-        "reason": &pause.reason,
-        "since": pause.since,
-        "retryAfter": pause.retry_after_seconds.and_then(|seconds| i64::try_from(seconds).ok()),
-    } }
-}
-
-fn get_date(document: &Document, field: &str) -> Option<Date> {
-    get_datetime(document, field).map(Date::from)
-}
-
-fn get_datetime(document: &Document, field: &str) -> Option<DateTime> {
-    document.get_datetime(field).ok().copied()
-}
-
-fn parse_pause(document: &Document) -> Option<Pause> {
-    let paused = document.get_document("paused").ok()?;
-    let retry_after = paused.get_i64("retryAfter").ok();
-    let circuit = paused.get_str("circuit").ok()?.to_owned();
-    let reason = paused.get_str("reason").unwrap_or_default().to_owned();
-    let retry_after_seconds = retry_after.and_then(|seconds| u64::try_from(seconds).ok());
-    Some(Pause::stored(
-        circuit,
-        reason,
-        get_date(paused, "since")?,
-        retry_after_seconds,
-    ))
 }

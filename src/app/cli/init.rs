@@ -529,7 +529,7 @@ impl Initializer<'_> {
         let definer = store.init(options).await?;
 
         // `--name` replaces the stored name. An outbox that has none yet gets its component's id.
-        let former_name = before.and_then(|manifest| manifest.name.as_ref());
+        let former_name = before.and_then(|manifest| manifest.name());
         let first_name = former_name.is_none().then(|| outbox.component.id());
         let author = Author::Init {
             name: args.name.as_deref().or(first_name.as_deref()),
@@ -546,7 +546,10 @@ impl Initializer<'_> {
             store::try_set_retention(&**store, retention).await?;
         }
 
-        let name = manifest.name.unwrap_or_else(|| outbox.component.id());
+        let name = manifest
+            .name()
+            .cloned()
+            .unwrap_or_else(|| outbox.component.id());
         let kept_for = format_retention(retention, &table);
         let mut notes = vec!["ready".to_owned()];
         for applied in pending {

@@ -13,7 +13,6 @@ use toa_outbox_core::{
     model::{entity_fields::EntityFields, event::Change},
 };
 use toa_outbox_mongodb::primary;
-use toa_outbox_relay::registry::edit::get_number;
 
 use super::Outbox;
 
@@ -297,4 +296,14 @@ fn equals(field: &str, value: &Bson) -> Document {
 fn retry_delay(attempt: u32) -> Duration {
     let max = Duration::from_millis(2 << attempt.min(6));
     max.mul_f64(rand::random::<f64>())
+}
+
+/// Accepts doubles and both integer types, in case the document was edited by hand.
+fn get_number(document: &Document, field: &str) -> Option<i64> {
+    match *document.get(field)? {
+        Bson::Int32(number) => Some(number.into()),
+        Bson::Int64(number) => Some(number),
+        Bson::Double(number) => Some(number as i64),
+        _ => None,
+    }
 }

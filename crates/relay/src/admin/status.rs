@@ -462,7 +462,9 @@ impl OutboxBacklog {
             component: title.name.clone(),
             name: name.to_owned(),
             // An embedded outbox is relayed by the service that writes it, not by a sidecar.
-            embedded: registry.outbox(name).is_some_and(|record| record.embedded),
+            embedded: registry
+                .outbox(name)
+                .is_some_and(|record| record.is_embedded()),
             backlog: backlog.unpublished,
             backlog_more: backlog.is_truncated,
             due: backlog.due,

@@ -4,10 +4,12 @@ pub(super) mod canary;
 
 use std::{collections::BTreeSet, time::Duration};
 
-use bson::doc;
 use toa_outbox_core::{error::Result, routing::routes::matches_name};
 
-use super::{RegistrationId, Registry, RegistrySnapshot, RouteId, get_datetime, pause_id};
+use super::{
+    RegistrationId, Registry, RegistrySnapshot, RouteId,
+    records::{Approval, SinkControls},
+};
 
 impl RegistrySnapshot {
     /// Returns the names of the registered sinks, including those that match no outbox yet.
@@ -58,40 +60,40 @@ impl RegistrySnapshot {
 
 impl Registry {
     pub(crate) async fn approve(&self, sink: &str, circuit: &str, approval: &str) -> Result<()> {
-        let id = doc! { "approval": approval, "sink": sink, "circuit": circuit };
-        self.upsert("recording an approval", &id, |approval, now| {
-            approval.insert("at", now);
-            Ok(())
+        let operation = "recording an approval";
+        let id = Approval::id(approval, sink, circuit);
+        self.upsert(operation, &id, |stored: &mut Approval, now| {
+            stored.at = Some(now);
         })
         .await
     }
 
     /// Makes every instance end the sink's backoff when it next reads the registry.
     pub(crate) async fn request_retry(&self, sink: &str) -> Result<()> {
-        self.upsert("requesting a retry", &pause_id(sink), |stored, now| {
-            stored.insert("retryAt", now);
-            Ok(())
+        let operation = "requesting a retry";
+        let id = SinkControls::id(sink);
+        self.upsert(operation, &id, |controls: &mut SinkControls, now| {
+            controls.retry_at = Some(now);
         })
         .await
     }
 
     /// Makes every instance that reads the registry within `duration` treat the sink as paused.
     pub(crate) async fn hold(&self, sink: &str, duration: Duration) -> Result<()> {
-        self.upsert("holding a sink", &pause_id(sink), |stored, now| {
+        let id = SinkControls::id(sink);
+        self.upsert("holding a sink", &id, |controls: &mut SinkControls, now| {
             let until = now.saturating_add_duration(duration);
-            if get_datetime(stored, "heldUntil").is_none_or(|held_until| held_until < until) {
-                stored.insert("heldUntil", until);
-            }
-            Ok(())
+            controls.held_until = controls.held_until.max(Some(until));
         })
         .await
     }
 
     /// Deletes the sink's pause if its id is `circuit`, and returns `true` if it did.
     pub(crate) async fn resume(&self, sink: &str, circuit: &str) -> Result<bool> {
-        self.delete_if("resuming a sink", &pause_id(sink), |stored, _| {
-            let pause = stored.get_document("paused");
-            pause.is_ok_and(|pause| pause.get_str("circuit").ok() == Some(circuit))
+        let id = SinkControls::id(sink);
+        self.delete_if("resuming a sink", &id, |controls: &SinkControls, _| {
+            let pause = controls.paused.get();
+            pause.is_some_and(|pause| pause.has_id(circuit))
         })
         .await
     }

@@ -15,7 +15,7 @@
     reason = "a new sink is added to existing rows"
 )]
 
-use bson::{Bson, doc};
+use bson::Bson;
 use futures::TryStreamExt;
 use toa_outbox_core::{
     error::{Result, StoreErrorKind},
@@ -23,14 +23,17 @@ use toa_outbox_core::{
     routing::routes::Routes,
     store::{
         StoredId, any_rows,
-        documents::Key,
         feed::ordered::{Phase, Retained, SNAPSHOT_OPERATION, cursor_id},
     },
     util::backoff::retry_delays,
 };
 use tokio::time::sleep;
 
-use super::{Registry, cursors::SinkCursor};
+use super::{
+    Registry,
+    cursors::SinkCursor,
+    records::{StoredCursor, encode},
+};
 
 impl SinkCursor {
     /// Makes every existing row outstanding for the sink, so that retention cannot delete it, and
@@ -108,26 +111,32 @@ impl SinkCursor {
 
     /// Moves on to a backlog that ends at `max_id`, or else to the stream.
     pub(super) async fn leave_snapshot(&self, max_id: Option<Bson>) -> Result<()> {
-        let fields = match max_id {
-            Some(max_id) => doc! { "phase": Phase::Backlog.as_str(), "maxId": max_id },
-            None => doc! { "phase": Phase::Stream.as_str() },
+        let advance = |cursor: &mut StoredCursor| match &max_id {
+            Some(max_id) => {
+                cursor.set_phase(Phase::Backlog);
+                cursor.max_id = Some(max_id.clone());
+            }
+            None => cursor.set_phase(Phase::Stream),
         };
 
         // A commit log updates in place. Every batch of a slower instance changes the cursor there,
         // which would starve a swap.
         if let Some(log) = self.log() {
+            let mut changes = StoredCursor::default();
+            advance(&mut changes);
+            let fields = encode(&changes);
             return log
                 .set_fields(SNAPSHOT_OPERATION, &self.id, Some(Phase::Snapshot), fields)
                 .await;
         }
 
+        let edit = |cursor: &mut StoredCursor, _| {
+            if cursor.phase() == Phase::Snapshot {
+                advance(cursor);
+            }
+        };
         self.registry
-            .update(SNAPSHOT_OPERATION, &self.id, |cursor, _| {
-                if Phase::of(cursor) == Phase::Snapshot {
-                    cursor.extend(fields.clone());
-                }
-                Ok(())
-            })
+            .update(SNAPSHOT_OPERATION, &self.id, edit)
             .await
     }
 }
@@ -149,17 +158,14 @@ impl Registry {
 
     async fn is_in_snapshot(&self, outbox: &str, sink: &str) -> Result<bool> {
         let id = cursor_id(outbox, sink);
-        let (cursor, _) = self
-            .database
-            .get_document(SNAPSHOT_OPERATION, Key::Registry(&id))
-            .await?;
-        Ok(cursor.is_some_and(|cursor| Phase::of(&cursor) == Phase::Snapshot))
+        let cursor: Option<StoredCursor> = self.get(SNAPSHOT_OPERATION, &id).await?;
+        Ok(cursor.is_some_and(|cursor| cursor.phase() == Phase::Snapshot))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use bson::Document;
+    use bson::{Document, doc};
     use toa_outbox_core::{
         routing::{
             component::Component,

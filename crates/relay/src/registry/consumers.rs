@@ -1,12 +1,5 @@
 //! The partitions of a sink, such as exchanges, that have had a consumer or are unwanted.
 //!
-//! ```js
-//! {
-//!   _id: { consumers: sink },
-//!   consumed: [partition], events: [name], overflow, forgotten: [partition],
-//! }
-//! ```
-//!
 //! Running instances restore a name that disappears, unless it is `forgotten`.
 
 mod overflow;
@@ -14,12 +7,12 @@ mod overflow;
 use std::collections::BTreeSet;
 
 use bson::{Document, doc};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use toa_outbox_core::error::Result;
 
 use super::{
     Registry,
-    edit::{EditResult, set_optional},
+    records::{Lossless, Record, readable_fields},
 };
 use overflow::Overflow;
 
@@ -30,15 +23,16 @@ const MAX_NAMES: usize = 256;
 const PARTITION: &str = "partition";
 const EVENT: &str = "event";
 
-/// What is known about the consumers of one sink. Only `forgotten`, which operators write, has no
-/// size limit.
-#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+/// What is known about the consumers of one sink: the document `{ _id: { consumers } }`. Only
+/// `forgotten`, which operators write, has no size limit.
+#[derive(Clone, Debug, Default, PartialEq, Deserialize, Serialize)]
 #[serde(default)]
 pub struct ConsumerHistory {
     /// The partitions that have delivered a message.
     pub consumed: BTreeSet<String>,
     /// The full names of the events that a named partition has delivered.
     pub(crate) events: BTreeSet<String>,
+    #[serde(skip_serializing_if = "Overflow::is_empty")]
     overflow: Overflow,
     /// The partitions that an operator has declared unwanted since their last delivery.
     pub(crate) forgotten: BTreeSet<String>,
@@ -51,6 +45,19 @@ pub(super) static EMPTY_HISTORY: ConsumerHistory = ConsumerHistory {
     overflow: Overflow::EMPTY,
     forgotten: BTreeSet::new(),
 };
+
+impl Record for ConsumerHistory {
+    /// Adds the lists that an earlier release did not store, and empties an unreadable history.
+    fn open(document: Document) -> bson::error::Result<Lossless<Self>> {
+        if let Ok(history) = Lossless::complete(document.clone()) {
+            return Ok(history);
+        }
+
+        let mut history = Lossless::decode(readable_fields::<Self>(&document))?;
+        *history = Self::default();
+        Lossless::complete(history.encode())
+    }
+}
 
 impl ConsumerHistory {
     /// Returns `true` if `partition` has had a consumer and, past [`MAX_NAMES`], for a few others.
@@ -111,8 +118,9 @@ pub(super) fn id(sink: &str) -> Document {
 impl Registry {
     /// Adds what an instance has `seen` to the history of `sink`.
     pub(crate) async fn add_consumers(&self, sink: &str, seen: &ConsumerHistory) -> Result<()> {
-        self.upsert("recording a sink's consumers", &id(sink), |stored, _| {
-            edit(stored, |history| history.add(seen))
+        let operation = "recording a sink's consumers";
+        self.upsert(operation, &id(sink), |history: &mut ConsumerHistory, _| {
+            history.add(seen);
         })
         .await
     }
@@ -124,26 +132,13 @@ impl Registry {
         sink: &str,
         partitions: &BTreeSet<String>,
     ) -> Result<()> {
-        self.upsert("forgetting a sink's consumers", &id(sink), |stored, _| {
-            edit(stored, |history| {
-                history.consumed.retain(|name| !partitions.contains(name));
-                history.forgotten.extend(partitions.iter().cloned());
-            })
+        let operation = "forgetting a sink's consumers";
+        self.upsert(operation, &id(sink), |history: &mut ConsumerHistory, _| {
+            history.consumed.retain(|name| !partitions.contains(name));
+            history.forgotten.extend(partitions.iter().cloned());
         })
         .await
     }
-}
-
-/// Applies `change` to the history in `stored`. An unreadable one is replaced.
-fn edit(stored: &mut Document, change: impl FnOnce(&mut ConsumerHistory)) -> EditResult {
-    let mut history = bson::deserialize_from_document(stored.clone()).unwrap_or_default();
-    change(&mut history);
-
-    stored.insert("consumed", Vec::from_iter(history.consumed));
-    stored.insert("events", Vec::from_iter(history.events));
-    set_optional(stored, "overflow", history.overflow.encode());
-    stored.insert("forgotten", Vec::from_iter(history.forgotten));
-    Ok(())
 }
 
 #[cfg(test)]
@@ -163,8 +158,9 @@ mod tests {
             events: names("placed", 10_000),
             ..ConsumerHistory::default()
         };
-        let mut stored = id("amqp");
-        edit(&mut stored, |history| history.add(&seen)).unwrap();
+        let mut history = ConsumerHistory::open(doc! { "_id": id("amqp") }).unwrap();
+        history.add(&seen);
+        let stored = history.encode();
 
         let bytes = stored.to_vec().unwrap().len();
         assert!(bytes < 64 << 10, "{bytes}");

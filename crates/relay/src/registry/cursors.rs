@@ -1,23 +1,7 @@
 //! The positions of ordered sinks: one registry document per outbox and sink.
 //!
-//! ```js
-//! { _id: { cursor: { collection, sink } },
-//!   epoch,     // fencing token, incremented by each new owner
-//!   version,   // incremented by each save, so that a delayed write has no effect
-//!   phase,     // 'snapshot' -> 'backlog' -> 'stream'
-//!   start,     // the cluster time at which the change stream starts
-//!   maxId,     // the highest id of the backlog
-//!   row,       // the id of the last delivered row
-//!   token,     // the resume token; if absent, the stream opens at `start`
-//!   failure,   // { row, stamp, count, error, since } of the row that blocks the sink
-//!   orderLoss, // { at, reason, recoveredAt } of the last fallback to id order
-//!   toaRow,    // the highest id among the delivered rows of Toa, to measure the lag
-//!   deleted,   // { rows, at } of Toa's rows that were deleted before they were delivered
-//!   at }       // the time of the last save
-//! ```
-//!
-//! In a database without a [`CommitLog`], a cursor has only `epoch`, `version`, `phase` and
-//! `failure`, and no `backlog` phase.
+//! A cursor goes through the phases `snapshot`, `backlog` and `stream`. In a database without a
+//! [`CommitLog`], it has no `backlog` phase.
 //!
 //! The *commit log* is MongoDB's oplog, which a sink reads as a change stream, its *feed*. In the
 //! `snapshot` phase, the existing rows are made outstanding for the sink. In `backlog`, they are
@@ -31,7 +15,7 @@ mod watermarks;
 
 use std::{sync::Arc, time::Duration};
 
-use bson::{Bson, Document, Timestamp, doc};
+use bson::{Bson, DateTime, Document, Timestamp, doc};
 use toa_outbox_core::{
     error::Result,
     model::{
@@ -54,10 +38,12 @@ use toa_outbox_core::{
 };
 
 use super::{
-    Registry, RegistrySnapshot, ReportedIssue, edit::set_optional, encode_pause, get_date, pause_id,
+    Registry, RegistrySnapshot, ReportedIssue,
+    records::{
+        DeletedRows, Failure, Lossless, Nullable, OrderLoss, SinkControls, StoredCursor, encode,
+    },
 };
 
-use order_loss::OrderLoss;
 pub(crate) use watermarks::Watermarks;
 
 /// How long lost order and lost rows are still reported once the sink has recovered.
@@ -107,8 +93,12 @@ impl SinkCursor {
             Start::Existing => Phase::Snapshot,
             Start::Now | Start::Since(_) | Start::At(_) => Phase::Stream,
         };
-        let mut cursor =
-            doc! { "_id": &self.id, "epoch": 0_i64, "version": 0_i64, "phase": phase.as_str() };
+        let mut stored = StoredCursor {
+            epoch: Some(0),
+            version: Some(0),
+            ..StoredCursor::default()
+        };
+        stored.set_phase(phase);
 
         // With a commit log, also record where the change stream starts. A sink that skips the
         // existing rows counts those of Toa as delivered.
@@ -117,17 +107,20 @@ impl SinkCursor {
                 Start::Since(time) | Start::At(time) => time,
                 Start::Existing | Start::Now => log.next_start().await?,
             };
-            cursor.insert("start", time);
+            stored.start = Some(time);
             if matches!(start, Start::Now | Start::Since(_))
                 && self.store.toa_outbox().await?.is_some()
             {
-                cursor.insert("toaRow", log.max_id(self.store.outbox()).await?);
+                let max_id = log.max_id(self.store.outbox()).await?;
+                stored.toa_row = Some(max_id.unwrap_or(Bson::Null));
             }
         }
 
-        // Insert the cursor: `None` makes the swap succeed only if there is no document. Unlike an
-        // upsert, that does not conflict with a running snapshot. The write is durable, so later
-        // reads see every row committed before `start`.
+        let mut cursor = doc! { "_id": &self.id };
+        cursor.extend(encode(&stored));
+
+        // Unlike an upsert, an insert does not conflict with a running snapshot. The write is
+        // durable, so later reads see every row committed before `start`.
         let operation = "creating the cursor of an ordered sink";
         // Repeat a refused insert until the cursor is known to exist.
         while !self.swap(operation, None, &cursor).await? {
@@ -150,18 +143,23 @@ impl SinkCursor {
     /// Increments the epoch, which fences earlier owners. Returns `None` if the cursor is missing.
     pub async fn acquire(&self) -> Result<Option<Cursor>> {
         let operation = "acquiring the cursor of an ordered sink";
-        if let Some(log) = self.log() {
+        let document = if let Some(log) = self.log() {
             // Every batch of a running snapshot changes the cursor, which would starve a swap.
-            let stored = log.increment_epoch(operation, &self.id).await?;
-            return Ok(stored.as_ref().map(Cursor::parse));
-        }
+            log.increment_epoch(operation, &self.id).await?
+        } else {
+            let increment = |stored: &mut Lossless<StoredCursor>, _| {
+                stored.epoch = Some(stored.epoch() + 1);
+                Some(stored.encode())
+            };
+            self.registry
+                .update_lossless(operation, &self.id, increment)
+                .await?
+        };
 
-        self.registry
-            .update(operation, &self.id, |stored, _| {
-                stored.insert("epoch", Cursor::parse(stored).epoch + 1);
-                Ok(Some(Cursor::parse(stored)))
-            })
-            .await
+        document
+            .map(Cursor::parse)
+            .transpose()
+            .map_err(|error| self.registry.damaged(operation, &self.id, error))
     }
 
     /// Returns the rows after `cursor`, which is past the `snapshot` phase, in delivery order.
@@ -215,17 +213,16 @@ impl SinkCursor {
             .as_ref()
             .filter(|failure| is_failure_of(failure, row));
         let since = previous
-            .and_then(|failure| get_date(failure, "since"))
-            .unwrap_or_else(Date::now);
+            .and_then(|failure| failure.since)
+            .unwrap_or_else(DateTime::now);
 
-        let failure = doc! {
-            "row": id::to_bson(&row.id),
-            // Tells the row from another one that reuses its id, as after a restore.
-            "stamp": row.stamp.map(|stamp| stamp.0),
-            "count": i64::from(count),
-            "error": &*error,
-            "fault": reason.fault_name(),
-            "since": since,
+        let failure = Failure {
+            row: id::to_bson(&row.id),
+            stamp: row.stamp.map(|stamp| stamp.0),
+            count: Some(count.into()),
+            error: Some(error.to_string()),
+            fault: reason.fault_name().map(str::to_owned),
+            since: Some(since),
         };
 
         if cursor.failure.as_ref() == Some(&failure) {
@@ -241,23 +238,23 @@ impl SinkCursor {
         cursor.next_version();
 
         // The stored cursor is nearly always the one that its owner last saw, which saves a read.
-        let new = self.encode(cursor, &cursor.stored);
-        if self
-            .swap(SAVE_OPERATION, Some(&cursor.stored), &new)
-            .await?
-        {
+        let new = self.updated(cursor, &cursor.stored);
+        let old = cursor.stored.document();
+        if self.swap(SAVE_OPERATION, Some(old), new.document()).await? {
             cursor.stored = new;
             return Ok(true);
         }
 
-        let update = self.registry.update(SAVE_OPERATION, &self.id, |stored, _| {
-            let old = Cursor::parse(stored);
-            if old.epoch != cursor.epoch || old.version >= cursor.version {
-                return Ok(None);
+        let save = |stored: &mut Lossless<StoredCursor>, _| {
+            if stored.epoch() != cursor.epoch || stored.version() >= cursor.version {
+                return None;
             }
-            *stored = self.encode(cursor, stored);
-            Ok(Some(stored.clone()))
-        });
+            *stored = self.updated(cursor, stored);
+            Some(stored.clone())
+        };
+        let update = self
+            .registry
+            .update_lossless(SAVE_OPERATION, &self.id, save);
         let Some(stored) = update.await? else {
             return Ok(false);
         };
@@ -356,10 +353,14 @@ impl SinkCursor {
         // once. Resuming means that the operator accepts the lost order, so this pause replaces an
         // existing one, which the operator might resume without knowing of the loss.
         cursor.next_version();
-        cursor.stored = self.encode(cursor, &cursor.stored);
-        let pause = encode_pause(&Pause::new(None, PAUSE_REASON.into(), None));
-        let id = pause_id(&self.sink);
-        let is_saved = log.save_and_pause(&cursor.stored, &id, &pause).await?;
+        cursor.stored = self.updated(cursor, &cursor.stored);
+        let mut controls = SinkControls::default();
+        controls.set_pause(&Pause::new(None, PAUSE_REASON.into(), None));
+
+        let id = SinkControls::id(&self.sink);
+        let is_saved = log
+            .save_and_pause(cursor.stored.document(), &id, &encode(&controls))
+            .await?;
         Ok(is_saved.then_some(Recovery::Paused))
     }
 
@@ -382,29 +383,26 @@ impl SinkCursor {
             .await
     }
 
-    /// Returns `stored` with the state of `cursor`. Unknown fields survive.
-    fn encode(&self, cursor: &Cursor, stored: &Document) -> Document {
+    /// Returns `stored` with the state of `cursor`.
+    fn updated(&self, cursor: &Cursor, stored: &Lossless<StoredCursor>) -> Lossless<StoredCursor> {
         let mut new = stored.clone();
-        new.extend(doc! { "version": cursor.version, "phase": cursor.phase.as_str() });
-        if self.log().is_none() {
-            new.insert("failure", &cursor.failure);
-            return new;
-        }
+        new.version = Some(cursor.version);
+        new.set_phase(cursor.phase);
 
-        let order_loss = cursor.order_loss.as_ref().map(OrderLoss::encode);
-        for (field, value) in [
-            ("start", Some(Bson::from(cursor.start))),
-            ("maxId", cursor.max_id.clone()),
-            ("row", cursor.row.clone()),
-            ("token", cursor.token.clone()),
-            ("failure", cursor.failure.clone().map(Bson::from)),
-            ("orderLoss", order_loss.map(Bson::from)),
-            ("toaRow", cursor.toa_row.as_ref().map(id::to_bson)),
-            ("deleted", cursor.deleted.clone().map(Bson::from)),
-            ("at", Some(Date::now().into())),
-        ] {
-            set_optional(&mut new, field, value);
+        if self.log().is_some() {
+            new.start = Some(cursor.start);
+            new.max_id = cursor.max_id.clone();
+            new.row = cursor.row.clone();
+            new.token = cursor.token.clone();
+            new.failure = Nullable::or_absent(cursor.failure.clone());
+            new.order_loss = cursor.order_loss.clone();
+            new.toa_row = cursor.toa_row.as_ref().map(id::to_bson);
+            new.deleted = cursor.deleted.clone();
+            new.at = Some(DateTime::now());
+        } else {
+            new.failure = Nullable::or_null(cursor.failure.clone());
         }
+        new.apply_changes();
         new
     }
 }
@@ -441,36 +439,36 @@ pub struct Cursor {
     max_id: Option<Bson>,
     row: Option<Bson>,
     token: Option<Bson>,
-    pub(crate) failure: Option<Document>,
+    pub(crate) failure: Option<Failure>,
     pub(crate) order_loss: Option<OrderLoss>,
     pub(crate) toa_row: Option<RowId>,
-    deleted: Option<Document>,
+    deleted: Option<DeletedRows>,
     /// The document as the owner last read or wrote it.
-    stored: Document,
+    stored: Lossless<StoredCursor>,
 }
 
 impl Cursor {
-    fn parse(document: &Document) -> Self {
-        let get_i64 = |field| document.get_i64(field).unwrap_or(0);
-        Self {
-            epoch: get_i64("epoch"),
-            version: get_i64("version"),
-            phase: Phase::of(document),
+    fn parse(document: Document) -> bson::error::Result<Self> {
+        let stored = Lossless::<StoredCursor>::decode(document)?;
+        let toa_row = stored.toa_row.clone().map(StoredId::from_bson);
+        Ok(Self {
+            epoch: stored.epoch(),
+            version: stored.version(),
+            phase: stored.phase(),
             // Not all zeros, which MongoDB replaces with the current time when it is saved.
-            start: document.get_timestamp("start").unwrap_or(Timestamp {
+            start: stored.start.unwrap_or(Timestamp {
                 time: 0,
                 increment: 1,
             }),
-            max_id: document.get("maxId").cloned(),
-            row: document.get("row").cloned(),
-            token: document.get("token").cloned(),
-            failure: document.get_document("failure").ok().cloned(),
-            order_loss: OrderLoss::parse(document),
-            toa_row: (document.get("toaRow").cloned())
-                .and_then(|id| StoredId::from_bson(id).into_valid()),
-            deleted: document.get_document("deleted").ok().cloned(),
-            stored: document.clone(),
-        }
+            max_id: stored.max_id.clone(),
+            row: stored.row.clone(),
+            token: stored.token.clone(),
+            failure: stored.failure.get().cloned(),
+            order_loss: stored.order_loss.clone(),
+            toa_row: toa_row.and_then(StoredId::into_valid),
+            deleted: stored.deleted.clone(),
+            stored,
+        })
     }
 
     /// Forgets the position, and begins `phase` with a stream that starts at `start`.
@@ -486,13 +484,15 @@ impl Cursor {
     /// Adds `rows` of Toa that were deleted before the sink had them, for the next save. Zero
     /// stands for an unknown number.
     pub(crate) fn record_deleted(&mut self, rows: i64) {
-        let now = Date::now();
+        let now = DateTime::now();
         let earlier = self
             .deleted
             .as_ref()
-            .and_then(|deleted| parse_deleted(deleted, now));
-        let rows = rows + earlier.map_or(0, |(rows, _)| rows);
-        self.deleted = Some(doc! { "rows": rows, "at": now });
+            .and_then(|deleted| reported_rows(deleted, now.into()));
+        self.deleted = Some(DeletedRows {
+            rows: Some(rows + earlier.unwrap_or(0)),
+            at: now,
+        });
     }
 
     /// Returns `true` if no owner has ever saved the cursor.
@@ -512,7 +512,7 @@ impl Cursor {
         if let Some(loss) = &mut self.order_loss
             && self.phase == Phase::Stream
         {
-            loss.recovered_at.get_or_insert_with(Date::now);
+            loss.recovered_at.get_or_insert_with(DateTime::now);
         }
         self.version += 1;
     }
@@ -522,42 +522,47 @@ impl Cursor {
         self.failure
             .as_ref()
             .filter(|failure| is_failure_of(failure, row))
-            .and_then(|failure| u32::try_from(failure.get_i64("count").ok()?).ok())
+            .and_then(|failure| u32::try_from(failure.count?).ok())
             .unwrap_or(0)
     }
 }
 
-/// Returns the number of deleted rows and the time of the last one, if they are still reported.
-fn parse_deleted(deleted: &Document, now: Date) -> Option<(i64, Date)> {
-    let at = get_date(deleted, "at").filter(|at| now.duration_since(*at) < REPORT_PERIOD)?;
-    Some((deleted.get_i64("rows").ok()?, at))
+fn is_failure_of(failure: &Failure, row: &RowRef) -> bool {
+    failure.row == id::to_bson(&row.id) && failure.stamp == row.stamp.map(|stamp| stamp.0)
+}
+
+/// Returns the number of deleted rows, if they are still reported.
+fn reported_rows(deleted: &DeletedRows, now: Date) -> Option<i64> {
+    let is_recent = now.duration_since(deleted.at.into()) < REPORT_PERIOD;
+    deleted.rows.filter(|_| is_recent)
+}
+
+/// Returns the outbox and the sink of a [`cursor_id`], or `None` for any other `_id`.
+pub(super) fn parse_id(id: &Document) -> Option<(String, String)> {
+    let key = id.get_document("cursor").ok()?;
+    let outbox = key.get_str("collection").ok()?;
+    let sink = key.get_str("sink").ok()?;
+    Some((outbox.to_owned(), sink.to_owned()))
 }
 
 impl RegistrySnapshot {
     /// Returns the highest id among the rows of Toa that the ordered `sink` has had or skipped.
     pub(crate) fn last_toa_row(&self, outbox: &str, sink: &str) -> Option<&Bson> {
-        let id = cursor_id(outbox, sink);
-        let mut cursors = self.toa_rows.iter();
-        cursors.find(|(other, _)| *other == id).map(|(_, row)| row)
+        self.toa_rows.get(&(outbox.into(), sink.into()))
+    }
+
+    pub(super) fn add_cursor(&mut self, outbox: String, sink: String, cursor: StoredCursor) {
+        let issues = list_issues(&outbox, &sink, &cursor, Date(self.read_at));
+        self.issues.extend(issues);
+        if let Some(row) = cursor.toa_row {
+            self.toa_rows.insert((outbox, sink), row);
+        }
     }
 }
 
-fn is_failure_of(failure: &Document, row: &RowRef) -> bool {
-    failure.get("row") == Some(&id::to_bson(&row.id))
-        && failure.get_i64("stamp").ok() == row.stamp.map(|stamp| stamp.0)
-}
-
-/// Returns the health issues that a cursor records. Returns `None` for other registry documents.
-pub(super) fn parse_issues(document: &Document) -> Option<Vec<ReportedIssue>> {
-    let key = document
-        .get_document("_id")
-        .ok()?
-        .get_document("cursor")
-        .ok()?;
-    let sink = key.get_str("sink").ok()?;
-    let outbox = key.get_str("collection").ok()?;
-
-    let issue = |scope, reason: String, since| ReportedIssue {
+/// Returns the health issues that a cursor records.
+fn list_issues(outbox: &str, sink: &str, cursor: &StoredCursor, now: Date) -> Vec<ReportedIssue> {
+    let issue = |scope, reason: String, since: Option<DateTime>| ReportedIssue {
         sink: sink.to_owned(),
         outbox: Some(outbox.to_owned()),
         scope,
@@ -565,39 +570,35 @@ pub(super) fn parse_issues(document: &Document) -> Option<Vec<ReportedIssue>> {
         // template.
         fault: None,
         reason,
-        since,
+        since: since.map(Date::from),
         // The issue is stored in the cursor, so no particular instance reports it.
         reporters: Vec::new(),
     };
 
-    // A row that keeps failing blocks the sink.
-    let blocked = document.get_document("failure").ok().and_then(|failure| {
-        let row = StoredId::from_bson(failure.get("row")?.clone()).into_valid()?;
-        let error = failure.get_str("error").unwrap_or_default();
+    let blocked = cursor.failure.get().and_then(|failure| {
+        let row = StoredId::from_bson(failure.row.clone()).into_valid()?;
+        let error = failure.error.as_deref().unwrap_or_default();
         let reason = format!("blocked by row {row}: {error}");
         Some(ReportedIssue {
-            fault: failure.get_str("fault").ok().and_then(Fault::parse),
-            ..issue(IssueScope::Sink, reason, get_date(failure, "since"))
+            fault: failure.fault.as_deref().and_then(Fault::parse),
+            ..issue(IssueScope::Sink, reason, failure.since)
         })
     });
 
-    // The sink fell back to id order. This issue and the next expire, so they need the server's
-    // time, which the registry adds to each document as `now` when it reads it.
-    let lost = OrderLoss::parse(document).and_then(|loss| {
-        let reason = loss.describe(get_date(document, "now")?)?;
+    let lost = cursor.order_loss.as_ref().and_then(|loss| {
+        let reason = loss.describe(now)?;
         Some(issue(IssueScope::Order, reason, Some(loss.at)))
     });
 
-    let deleted = document.get_document("deleted").ok().and_then(|deleted| {
-        let (rows, at) = parse_deleted(deleted, get_date(document, "now")?)?;
-        let rows = match rows {
+    let deleted = cursor.deleted.as_ref().and_then(|deleted| {
+        let rows = match reported_rows(deleted, now)? {
             // Zero stands for an unknown number.
             0 => "rows of Toa may have been".to_owned(),
             rows => counted(rows, "row of Toa was", "rows of Toa were"),
         };
         let reason = format!("{rows} deleted before delivery");
-        Some(issue(IssueScope::Deleted, reason, Some(at)))
+        Some(issue(IssueScope::Deleted, reason, Some(deleted.at)))
     });
 
-    Some([blocked, lost, deleted].into_iter().flatten().collect())
+    [blocked, lost, deleted].into_iter().flatten().collect()
 }

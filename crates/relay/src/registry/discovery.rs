@@ -151,12 +151,12 @@ impl Candidate {
         let sidecar_skip_reason = if skip_reason.is_some() {
             skip_reason.clone()
         } else if let Some(record) = record
-            && record.embedded
+            && record.is_embedded()
         {
             Some(Exclusion::Embedded {
                 outbox,
                 // These sinks had the outbox before the service embedded a relay, and keep it.
-                kept_by: record.discovered_by.clone(),
+                kept_by: record.discovered_by().to_vec(),
             })
         } else if is_empty && record.is_none_or(|record| !record.is_used()) {
             // A service flags its outbox as embedded before it writes the first row. Until then, it

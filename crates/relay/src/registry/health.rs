@@ -4,20 +4,22 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use bson::{Bson, DateTime, Document, doc};
+use bson::DateTime;
 use toa_outbox_core::{
     error::Result,
     lease::group::{instance_of, snapshot::MembershipSnapshot},
     model::{
         failure::{Fault, Reason},
         route::RouteId,
+        row::Date,
         sink::IssueScope,
     },
     store::documents::Query,
 };
 
 use super::{
-    Registry, RegistrySnapshot, ReportedIssue, edit::set_optional, get_date, get_datetime,
+    Registry, RegistrySnapshot, ReportedIssue,
+    records::{Health, HealthReport, StoredIssue},
 };
 
 /// How long a health report stays valid, since the reporting instance may have crashed.
@@ -105,14 +107,19 @@ impl RegistrySnapshot {
             .collect()
     }
 
-    /// Adds `document` if it is a current report. An issue that several instances report is listed
-    /// once.
-    pub(super) fn add_report(&mut self, document: &Document) {
-        let Some((author, issues)) = parse_report(document) else {
+    /// Adds `report` if it is current. An issue that several instances report is listed once.
+    pub(super) fn add_report(&mut self, sink: String, instance: String, report: HealthReport) {
+        if is_expired(&report, DateTime::from_millis(self.read_at)) {
+            return;
+        }
+        let Some(issues) = report
+            .health
+            .and_then(|health| list_issues(&sink, &instance, health))
+        else {
             return;
         };
-        let selector = document.get_str("selector").ok().and_then(RouteId::parse);
-        self.reports.insert(author, selector);
+        let selector = report.selector.as_deref().and_then(RouteId::parse);
+        self.reports.insert((sink, instance), selector);
 
         for new in issues {
             let same = self.issues.iter_mut().find(|known| {
@@ -140,22 +147,27 @@ impl Registry {
         reasons: &[(IssueScope, Reason)],
     ) -> Result<()> {
         let operation = "recording sink health";
-        let id = report_id(sink, instance);
-        let encode = |(scope, reason): &(IssueScope, Reason)| {
-            bson::serialize_to_bson(&(scope, reason, reason.fault_name())).ok()
-        };
-        let reasons: Vec<Bson> = reasons.iter().filter_map(encode).collect();
+        let id = HealthReport::id(sink, instance);
+        let reasons: Vec<_> = reasons
+            .iter()
+            .map(|(scope, reason)| {
+                let fault = reason.fault_name().map(str::to_owned);
+                StoredIssue(Some((scope.clone(), str::to_owned(reason), fault)))
+            })
+            .collect();
 
-        self.upsert(operation, &id, |report, now| {
-            let previous = report.get_document("health").ok();
-            let same = previous.filter(|health| health.get_array("reasons").ok() == Some(&reasons));
-            let since = same
-                .and_then(|health| get_datetime(health, "since"))
-                .unwrap_or(now);
-            let health = doc! { "reasons": &reasons, "since": since, "at": now };
-            report.insert("health", health);
-            set_optional(report, "selector", selector.map(RouteId::to_string));
-            Ok(())
+        self.upsert(operation, &id, |report: &mut HealthReport, now| {
+            let since = report
+                .health
+                .as_ref()
+                .filter(|previous| previous.reasons.as_ref() == Some(&reasons))
+                .and_then(|previous| previous.since);
+            report.health = Some(Health {
+                reasons: Some(reasons.clone()),
+                since: since.or(Some(now)),
+                at: Some(now),
+            });
+            report.selector = selector.map(RouteId::to_string);
         })
         .await?;
 
@@ -164,7 +176,7 @@ impl Registry {
 
     pub(crate) async fn delete_report(&self, sink: &str, instance: &str) -> Result<()> {
         let operation = "deleting a health report";
-        let id = report_id(sink, instance);
+        let id = HealthReport::id(sink, instance);
         self.delete(operation, &id).await
     }
 
@@ -176,10 +188,11 @@ impl Registry {
             .list_documents(operation, Query::Registry)
             .await?;
 
-        for report in &documents {
-            let id = report.get_document("_id").ok();
-            if let Some(id) = id.filter(|id| id.get_str("health").ok() == Some(sink))
-                && is_expired(report, DateTime::from_millis(now))
+        for document in &documents {
+            if let Ok(id) = document.get_document("_id")
+                && id.get_str("health").ok() == Some(sink)
+                && let Ok(report) = bson::deserialize_from_document(document.clone())
+                && is_expired(&report, DateTime::from_millis(now))
             {
                 self.delete_if(operation, id, is_expired).await?;
             }
@@ -188,48 +201,34 @@ impl Registry {
     }
 }
 
-fn report_id(sink: &str, instance: &str) -> Document {
-    doc! { "health": sink, "instance": instance }
-}
-
-fn is_expired(report: &Document, now: DateTime) -> bool {
-    let health = report.get_document("health").ok();
-    let at = health.and_then(|health| get_datetime(health, "at"));
+fn is_expired(report: &HealthReport, now: DateTime) -> bool {
+    let at = report.health.as_ref().and_then(|health| health.at);
     at.is_none_or(|at| now.saturating_duration_since(at) >= ISSUE_TTL)
 }
 
-/// Returns the sink, the instance and the issues of a health report younger than [`ISSUE_TTL`].
-fn parse_report(document: &Document) -> Option<((String, String), Vec<ReportedIssue>)> {
-    let id = document.get_document("_id").ok()?;
-    let sink = id.get_str("health").ok()?;
-    let instance = id.get_str("instance").ok()?;
-    let health = document.get_document("health").ok()?;
-
-    if is_expired(document, get_datetime(document, "now")?) {
-        return None;
-    }
-
-    let issues = health
-        .get_array("reasons")
-        .ok()?
-        .iter()
-        .filter_map(|reason| bson::deserialize_from_bson(reason.clone()).ok())
-        .map(
-            |(scope, reason, fault): (IssueScope, String, Option<String>)| ReportedIssue {
+/// Returns the issues that this release can read, or `None` if the list itself is unreadable.
+fn list_issues(sink: &str, instance: &str, health: Health) -> Option<Vec<ReportedIssue>> {
+    let issues =
+        health
+            .reasons?
+            .into_iter()
+            .filter_map(|issue| issue.0)
+            .map(|(scope, reason, fault)| ReportedIssue {
                 sink: sink.to_owned(),
                 outbox: scope.outbox().map(str::to_owned),
                 scope,
                 fault: fault.as_deref().and_then(Fault::parse),
                 reason,
-                since: get_date(health, "since"),
+                since: health.since.map(Date::from),
                 reporters: vec![instance.to_owned()],
-            },
-        );
-    Some(((sink.to_owned(), instance.to_owned()), issues.collect()))
+            });
+    Some(issues.collect())
 }
 
 #[cfg(test)]
 mod tests {
+    use bson::doc;
+
     use super::*;
     use crate::registry::tests::open;
 

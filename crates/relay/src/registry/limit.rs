@@ -62,7 +62,7 @@ impl RegistrySnapshot {
             let hides_outbox = is_embedded
                 && self
                     .outbox(outbox)
-                    .is_none_or(|record| record.discovered_by.is_empty());
+                    .is_none_or(|record| record.discovered_by().is_empty());
             let registered = self
                 .records(outbox)
                 .iter()
@@ -169,6 +169,7 @@ mod tests {
     use super::*;
     use crate::registry::{
         RegistrationId,
+        records::Lossless,
         snapshot::tests::{at, snapshot},
     };
 
@@ -198,9 +199,9 @@ mod tests {
 
     fn registered(requests: &[RegistrationRequest]) -> RegistrySnapshot {
         let store = |request: &RegistrationRequest| {
-            let mut sink = doc! { "_id": request.id.encode() };
-            request.apply(&mut sink, &[], at(10)).unwrap();
-            sink
+            let mut sink = Lossless::complete(doc! { "_id": request.id.encode() }).unwrap();
+            request.apply(&mut sink, &[], at(10));
+            sink.encode()
         };
         snapshot(&requests.iter().map(store).collect::<Vec<Document>>())
     }

@@ -17,7 +17,6 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use bson::Document;
 use toa_outbox_core::{
     error::{Error, Result},
     model::retention::Retention,
@@ -38,11 +37,8 @@ use toa_outbox_core::{
 };
 
 use super::{
-    Registry, RegistrySnapshot,
-    edit::{get_number, set_default, set_optional},
-    outbox_id,
-    outboxes::add_names,
-    records::{Manifest, OutboxRecord},
+    Registry, RegistrySnapshot, outbox_id,
+    records::{Manifest, Nullable, OutboxRecord},
 };
 
 /// Who writes a manifest.
@@ -68,6 +64,7 @@ struct Update<'a> {
     retention: Option<Retention>,
     /// The name that the discovery rule gives.
     derived_name: Option<String>,
+    /// The database name from which new component names are derived.
     namespace: String,
     database: String,
     /// `None` if the outbox had a settled manifest, so that its rows were not looked at.
@@ -77,50 +74,48 @@ struct Update<'a> {
 }
 
 impl Update<'_> {
-    fn apply(&self, record: &mut Document) {
-        self.apply_name(record);
-        self.apply_retention(record);
-        set_default(record, "database", &self.database);
+    fn apply(&self, record: &mut OutboxRecord) {
+        record.declared |= matches!(self.author, Author::Declaration(_));
+
+        let manifest = &mut record.manifest;
+        self.apply_name(manifest);
+        self.apply_retention(manifest);
+        manifest
+            .database
+            .get_or_insert_with(|| self.database.clone());
 
         // Only `init` applies migrations.
         let is_init = matches!(self.author, Author::Init { .. });
-        if get_number(record, "version")
-            .is_none_or(|stored| is_init && stored < self.format.version)
-        {
-            record.insert("version", self.format.version);
-            record.insert("minVersion", self.format.min_version);
+        if manifest.version == 0 || (is_init && manifest.version < self.format.version) {
+            manifest.version = self.format.version;
+            manifest.min_version = self.format.min_version;
         }
     }
 
-    fn apply_name(&self, record: &mut Document) {
-        match self.author {
+    fn apply_name(&self, manifest: &mut Manifest) {
+        manifest
+            .namespace
+            .get_or_insert_with(|| self.namespace.clone());
+
+        let first_name = match self.author {
             Author::Init {
                 name: Some(name), ..
-            } => {
-                let former = record.insert("name", name);
-                if former != Some(name.into()) {
-                    set_optional(record, "formerName", former);
-                    record.insert("renames", get_number(record, "renames").unwrap_or(0) + 1);
-                }
-            }
-            Author::Declaration(name) => {
-                set_default(record, "name", name);
-                record.insert("declared", true);
-            }
-            Author::Init { name: None, .. } | Author::Discovery => {
-                set_default(record, "name", &self.derived_name);
-            }
+            } => return manifest.rename(name),
+            Author::Declaration(name) => Some(name.to_owned()),
+            Author::Init { name: None, .. } | Author::Discovery => self.derived_name.clone(),
+        };
+        if manifest.name().is_none() {
+            manifest.name = Nullable::or_null(first_name);
         }
-        set_default(record, "namespace", &self.namespace);
     }
 
-    fn apply_retention(&self, record: &mut Document) {
+    fn apply_retention(&self, manifest: &mut Manifest) {
         if let Some(finished_rows) = self.finished_rows
-            && !record.contains_key("adopted")
+            && manifest.adopted.is_absent()
         {
-            record.insert("adopted", finished_rows == FinishedRows::None);
+            manifest.adopted = Nullable::Value(finished_rows == FinishedRows::None);
             if let FinishedRows::Expiring(retention) = finished_rows {
-                record.insert("retention", retention.to_string());
+                manifest.retention = Some(retention);
             }
         }
 
@@ -131,10 +126,10 @@ impl Update<'_> {
             Author::Init { is_chosen, .. } => is_chosen,
         };
         if is_chosen && self.retention.is_some() {
-            record.insert("adopted", true);
+            manifest.adopted = Nullable::Value(true);
         }
-        if let (Some(retention), Ok(true)) = (self.retention, record.get_bool("adopted")) {
-            record.insert("retention", retention.to_string());
+        if manifest.is_adopted() && self.retention.is_some() {
+            manifest.retention = self.retention;
         }
     }
 }
@@ -178,7 +173,7 @@ impl RegistrySnapshot {
     }
 
     pub fn stored_name(&self, outbox: &str) -> Option<&String> {
-        self.manifest(outbox)?.name.as_ref()
+        self.manifest(outbox)?.name()
     }
 
     /// Returns the names of the recorded outboxes, and of those that are `known` here as a table
@@ -188,8 +183,8 @@ impl RegistrySnapshot {
         for (table, record) in &self.outboxes {
             let name = record
                 .manifest
-                .name
-                .clone()
+                .name()
+                .cloned()
                 .or_else(|| self.derived_name(table));
             names.current.extend(name.map(|name| (table.clone(), name)));
         }
@@ -201,7 +196,7 @@ impl RegistrySnapshot {
     pub(crate) fn outboxes_by_id(&self) -> HashMap<&str, &str> {
         let outboxes = self.outboxes.iter();
         let ids =
-            outboxes.flat_map(|(name, record)| record.ids.iter().map(move |id| (&**id, &**name)));
+            outboxes.flat_map(|(name, record)| record.ids().iter().map(move |id| (&**id, &**name)));
         ids.collect()
     }
 
@@ -282,9 +277,9 @@ impl RegistrySnapshot {
         let mut taken = Vec::new();
         for (outbox, record) in &self.outboxes {
             if self.is_gone(outbox, listed) {
-                vacant.extend(record.manifest.name.clone());
+                vacant.extend(record.manifest.name().cloned());
             } else {
-                taken.extend(&record.manifest.name);
+                taken.extend(record.manifest.name());
             }
         }
         vacant.retain(|name| !taken.contains(&name));
@@ -396,8 +391,8 @@ impl Registry {
 
         // Refuse the former name of a renamed outbox, or a new, empty one would take its place.
         for OutboxRecord { manifest, .. } in present.values() {
-            if let Some(name) = &manifest.name
-                && manifest.former_name.as_ref() == Some(&id)
+            if let Some(name) = manifest.name()
+                && manifest.former_name.get() == Some(&id)
             {
                 return refuse(format!(
                     "its outbox was renamed to {name}; declare that name, or choose another table \
@@ -457,7 +452,7 @@ impl Registry {
 
         // Explain why the name differs from the one that the table suggests, as after a rename.
         let outbox = store.outbox();
-        if let (Some(name), Some(derived)) = (&manifest.name, snapshot.naming.derive(outbox))
+        if let (Some(name), Some(derived)) = (manifest.name(), snapshot.naming.derive(outbox))
             && matches!(author, Author::Discovery)
             && *name != derived
         {
@@ -515,8 +510,7 @@ impl Registry {
         }
 
         // Relays expire rows only in an adopted outbox. One without finished rows has no history to
-        // lose and is adopted at once, so look for such rows. Skip that (`None`) if the manifest
-        // already records whether it is adopted.
+        // lose and is adopted at once, so look for such rows.
         let finished_rows = match snapshot.manifest(outbox) {
             Some(manifest) if manifest.is_settled() => None,
             _ => Some(store.finished_rows().await?),
@@ -531,11 +525,9 @@ impl Registry {
             author,
             retention,
             derived_name: discovered.map(|component| component.id()),
-            // The database name from which new component names are derived.
             namespace: snapshot.namespaces()[0].to_owned(),
             database: snapshot.home(outbox).to_owned(),
             finished_rows,
-            // The newest schema version that this release knows.
             format: LATEST,
         };
 
@@ -543,22 +535,19 @@ impl Registry {
         let uuids = self.database.outbox_uuids(&[outbox]).await?;
         let operation = "writing the manifest of an outbox";
         let id = outbox_id(outbox);
-        let written = self.upsert(operation, &id, |record, _| {
+        let written = self.upsert(operation, &id, |record: &mut OutboxRecord, _| {
             // Leave a manifest of a newer release alone. `check_format` reports it below.
-            if Manifest::parse_newer(record).is_none() {
+            if !record.manifest.is_too_new() {
                 update.apply(record);
                 for (_, uuid) in &uuids {
-                    add_names(record, "ids", &[uuid])?;
+                    record.add_ids(&[uuid]);
                 }
             }
-            Ok(record.clone())
+            record.clone()
         });
 
-        // Decode the written record like any other, to check it and return its manifest.
         let mut current = self.empty_snapshot().await?;
-        current
-            .insert(written.await?)
-            .map_err(|error| self.damaged(operation, &id, error))?;
+        current.outboxes.insert(outbox.to_owned(), written.await?);
         current.check_format(outbox)?;
 
         // Someone else may have named it first.
@@ -573,10 +562,11 @@ impl Registry {
 mod tests {
     use std::time::Duration;
 
-    use bson::doc;
+    use bson::{Document, doc};
     use toa_outbox_core::store::{DEFAULT_RETENTION, migration::FUTURE_MIGRATION};
 
     use super::*;
+    use crate::registry::records::{Record, encode};
 
     const HOUR: Retention = Retention::For(Duration::from_secs(3600));
     const INIT: Author<'_> = Author::Init {
@@ -601,11 +591,13 @@ mod tests {
     }
 
     fn written(updates: &[Update<'_>]) -> Document {
-        let mut record = doc! {};
+        let mut document = doc! {};
         for update in updates {
+            let mut record = OutboxRecord::open(document).unwrap();
             update.apply(&mut record);
+            document = record.encode();
         }
-        record
+        document
     }
 
     fn parse(record: &Document) -> Manifest {
@@ -668,11 +660,11 @@ mod tests {
     fn only_init_replaces_a_name() {
         let by = |author| update(author, None, FinishedRows::None);
         let record = written(&[by(Author::Discovery), by(Author::Declaration("a.b"))]);
-        assert_eq!(parse(&record).name.unwrap(), "tea.pots");
+        assert_eq!(parse(&record).name().unwrap(), "tea.pots");
         let name = Some("a.b");
         let is_chosen = true;
         let record = written(&[by(Author::Discovery), by(Author::Init { name, is_chosen })]);
-        assert_eq!(parse(&record).name.unwrap(), "a.b");
+        assert_eq!(parse(&record).name().unwrap(), "a.b");
 
         let former = parse(&written(&[by(Author::Discovery)]));
         assert!(!former.is_lost_in(&parse(&record)));
@@ -683,10 +675,24 @@ mod tests {
     fn restore_replaces_defaults_that_were_written_meanwhile() {
         let chosen = update(Author::Declaration("a.b"), Some(HOUR), FinishedRows::None);
         let old = parse(&written(&[chosen]));
-        let mut record = written(&[update(INIT, None, FinishedRows::Retained)]);
-        assert!(old.is_lost_in(&parse(&record)));
+        let mut stored = parse(&written(&[update(INIT, None, FinishedRows::Retained)]));
+        assert!(old.is_lost_in(&stored));
 
-        old.restore(&mut record);
-        assert_eq!(parse(&record), Manifest { renames: 1, ..old });
+        old.restore(&mut stored);
+        assert_eq!(parse(&encode(&stored)), Manifest { renames: 1, ..old });
+    }
+
+    #[test]
+    fn new_manifest_has_the_stored_format() {
+        let unnamed = Update {
+            derived_name: None,
+            ..update(INIT, Some(HOUR), FinishedRows::None)
+        };
+        let expected = doc! {
+            "name": null, "namespace": "tea", "database": "tea",
+            "adopted": true, "retention": "3600s",
+            "version": LATEST.version, "minVersion": LATEST.min_version,
+        };
+        assert_eq!(written(&[unnamed]), expected);
     }
 }

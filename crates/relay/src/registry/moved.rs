@@ -14,12 +14,7 @@ use toa_outbox_core::{
     store::{KnownSchema, SampledContents, StoreOptions, StoreRef, StoredId, inherited::CopyTime},
 };
 
-use super::{
-    Registry, RegistrySnapshot,
-    cursors::Start,
-    edit::{get_number, set_default},
-    outbox_id,
-};
+use super::{Registry, RegistrySnapshot, cursors::Start, outbox_id, records::OutboxRecord};
 
 const OPERATION: &str = "recording the database of an outbox";
 
@@ -151,9 +146,10 @@ impl Registry {
                 && snapshot.newer_format(outbox).is_none()
         });
         for outbox in unrecorded {
-            self.update(OPERATION, &outbox_id(outbox), |record, _| {
-                set_default(record, "database", snapshot.home(outbox));
-                Ok(())
+            let id = outbox_id(outbox);
+            self.update(OPERATION, &id, |record: &mut OutboxRecord, _| {
+                let database = &mut record.manifest.database;
+                database.get_or_insert_with(|| snapshot.home(outbox).to_owned());
             })
             .await?;
         }
@@ -185,9 +181,9 @@ impl Registry {
 
     /// Records that `outbox` belongs to this database, so that all of its rows are delivered.
     pub async fn accept(&self, outbox: &MovedOutbox) -> Result<()> {
-        self.update(OPERATION, &outbox_id(outbox.store.outbox()), |record, _| {
-            record.insert("database", &outbox.moved.to);
-            Ok(())
+        let id = outbox_id(outbox.store.outbox());
+        self.update(OPERATION, &id, |record: &mut OutboxRecord, _| {
+            record.manifest.database = Some(outbox.moved.to.clone());
         })
         .await
     }
@@ -239,7 +235,7 @@ impl Registry {
         // An inherited cursor points into the original's history, from where its change stream
         // would return the inserts that made the copy.
         let ordered = snapshot.stored.values().filter(|sink| {
-            sink.id.covers(store.outbox()) && sink.order.has_cursor() && !sink.routes.is_empty()
+            sink.id.covers(store.outbox()) && sink.order().has_cursor() && !sink.routes.is_empty()
         });
         for sink in ordered {
             self.delete_cursor(store.outbox(), &sink.id.sink).await?;
@@ -258,20 +254,18 @@ impl Registry {
         snapshot: &RegistrySnapshot,
     ) -> Result<Option<String>> {
         let namespace = &outbox.moved.namespace(&snapshot.naming.namespace);
-        self.update(OPERATION, &outbox_id(outbox.store.outbox()), |record, _| {
-            record.insert("namespace", namespace);
-            let Ok(original) = record.get_str("name").map(str::to_owned) else {
-                return Ok(None);
-            };
+        let id = outbox_id(outbox.store.outbox());
+        self.update(OPERATION, &id, |record: &mut OutboxRecord, _| {
+            let manifest = &mut record.manifest;
+            manifest.namespace = Some(namespace.clone());
 
+            let original = manifest.name()?.clone();
             let name = snapshot.name_in_copy(&original, namespace);
             if name != original {
-                record.insert("name", &name);
-                record.insert("renames", get_number(record, "renames").unwrap_or(0) + 1);
-                record.insert("formerName", &original);
-                record.insert("originalName", &original);
+                manifest.rename(&name);
+                manifest.original_name = Some(original);
             }
-            Ok(Some(name))
+            Some(name)
         })
         .await
     }

@@ -1,19 +1,13 @@
-//! Updates of [outbox records](super::records::OutboxRecord). Only the embedded flag is ever taken
-//! back.
+//! Updates of [outbox records](OutboxRecord). Only the embedded flag is ever taken back.
 
 use std::time::Duration;
 
-use bson::{Bson, Document};
 use toa_outbox_core::{
     error::{Error, Result},
     store::{Store, StoreRef},
 };
 
-use super::{
-    Registry, RegistrySnapshot,
-    edit::{EditResult, array, get_number},
-    millis, outbox_id,
-};
+use super::{Registry, RegistrySnapshot, millis, outbox_id, records::OutboxRecord};
 
 impl Registry {
     /// Fails if the database can delete unfinished rows of an outbox that is about to be recorded.
@@ -40,11 +34,8 @@ impl Registry {
     /// The writer must load its first such snapshot after this call. A new sink then either appears
     /// in that snapshot, or finds the announcement and delays its activation.
     pub(crate) async fn allow_omitting(&self, name: &str, window: Duration) -> Result<()> {
-        self.update_outbox(name, |outbox| {
-            widen_omit_window(outbox, millis(window));
-            Ok(())
-        })
-        .await
+        self.update_outbox(name, |outbox| outbox.widen_omit_window(millis(window)))
+            .await
     }
 
     /// Flags an outbox as relayed by its service. Call this before the service writes a row.
@@ -53,8 +44,8 @@ impl Registry {
     pub(crate) async fn embed(&self, store: &StoreRef, snapshot: &RegistrySnapshot) -> Result<()> {
         let name = store.outbox();
         let is_used = match snapshot.outbox(name) {
-            Some(outbox) if outbox.embedded => return Ok(()),
-            Some(outbox) if outbox.omit_window > 0 || !outbox.discovered_by.is_empty() => true,
+            Some(outbox) if outbox.is_embedded() => return Ok(()),
+            Some(outbox) if outbox.omit_window() > 0 || !outbox.discovered_by().is_empty() => true,
             _ => store.has_rows().await?,
         };
 
@@ -65,9 +56,8 @@ impl Registry {
             .collect();
 
         self.update_outbox(name, |outbox| {
-            add_discoverers(outbox, &active)?;
-            outbox.insert("embedded", true);
-            Ok(())
+            add_discoverers(outbox, &active);
+            outbox.embedded = Some(true);
         })
         .await
     }
@@ -89,8 +79,8 @@ impl Registry {
 
         for (name, id) in self.database.outbox_uuids(&names).await? {
             let record = snapshot.outbox(&name);
-            if record.is_some_and(|record| !record.ids.contains(&id)) {
-                self.update_outbox(&name, |outbox| add_names(outbox, "ids", &[&id]))
+            if record.is_some_and(|record| !record.ids().contains(&id)) {
+                self.update_outbox(&name, |outbox| outbox.add_ids(&[&id]))
                     .await?;
             }
         }
@@ -99,18 +89,20 @@ impl Registry {
 
     /// Makes relays poll the outbox for `duration`, even if it has nothing to deliver.
     pub(crate) async fn announce_replay(&self, name: &str, duration: Duration) -> Result<()> {
-        self.update("announcing a replay", &outbox_id(name), |outbox, now| {
-            outbox.insert("replayingUntil", now.timestamp_millis() + millis(duration));
-            Ok(())
+        let operation = "announcing a replay";
+        let id = outbox_id(name);
+        self.update(operation, &id, |outbox: &mut OutboxRecord, now| {
+            outbox.replaying_until = now.timestamp_millis() + millis(duration);
         })
         .await
     }
 
     /// Returns an embedded outbox to discovery. Returns `false` if it was not embedded.
     pub async fn clear_embedded(&self, name: &str) -> Result<bool> {
+        let operation = "clearing the embedded flag";
         let id = outbox_id(name);
-        self.update("clearing the embedded flag", &id, |outbox, _| {
-            Ok(outbox.get_bool_mut("embedded").is_ok_and(std::mem::take))
+        self.update(operation, &id, |outbox: &mut OutboxRecord, _| {
+            outbox.embedded.as_mut().is_some_and(std::mem::take)
         })
         .await
     }
@@ -118,7 +110,7 @@ impl Registry {
     async fn update_outbox(
         &self,
         name: &str,
-        edit: impl Fn(&mut Document) -> EditResult + Sync,
+        edit: impl Fn(&mut OutboxRecord) + Sync,
     ) -> Result<()> {
         let operation = "registering an outbox";
         let id = outbox_id(name);
@@ -126,28 +118,8 @@ impl Registry {
     }
 }
 
-/// Adds `names` to the sorted set `field`.
-pub(super) fn add_names(
-    outbox: &mut Document,
-    field: &'static str,
-    names: &[impl AsRef<str>],
-) -> EditResult {
-    let stored = array(outbox, field)?;
-    stored.extend(names.iter().map(|name| Bson::from(name.as_ref())));
-    stored.sort_by(|a, b| a.as_str().cmp(&b.as_str()));
-    stored.dedup();
-    Ok(())
-}
-
-pub(super) fn widen_omit_window(outbox: &mut Document, window: i64) {
-    if get_number(outbox, "omitWindow").is_none_or(|stored| stored < window) {
-        outbox.insert("omitWindow", window);
+fn add_discoverers(outbox: &mut OutboxRecord, sinks: &[&str]) {
+    if !outbox.is_embedded() {
+        outbox.add_discoverers(sinks);
     }
-}
-
-fn add_discoverers(outbox: &mut Document, sinks: &[&str]) -> EditResult {
-    if outbox.get_bool("embedded").unwrap_or(false) {
-        return Ok(());
-    }
-    add_names(outbox, "discoveredBy", sinks)
 }

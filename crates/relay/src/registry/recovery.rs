@@ -7,11 +7,8 @@
 use toa_outbox_core::error::Result;
 
 use super::{
-    Registry, RegistrySnapshot,
-    edit::{array, entries_for, remove_entries, set_default},
-    outbox_id,
-    outboxes::{add_names, widen_omit_window},
-    records::{OutboxRecord, StoredRoute, StoredSink},
+    Registry, RegistrySnapshot, outbox_id,
+    records::{Lossless, OutboxRecord, StoredRoute, StoredSink},
 };
 
 impl RegistrySnapshot {
@@ -43,7 +40,7 @@ impl RegistrySnapshot {
             let is_removed = new
                 .removed
                 .iter()
-                .any(|tombstone| tombstone.route == entry.route && tombstone.at >= entry.since);
+                .any(|tombstone| tombstone.route == entry.route && tombstone.at >= entry.since());
             new.route(&entry.route).is_none() && !is_removed
         })
     }
@@ -53,10 +50,10 @@ impl RegistrySnapshot {
         self.outbox(name).is_none_or(|new| {
             !new.manifest.is_too_new()
                 && (old.manifest.is_lost_in(&new.manifest)
-                    || !is_subset(&old.ids, &new.ids)
+                    || !is_subset(old.ids(), new.ids())
                     || (old.declared && !new.declared)
-                    || !is_subset(&old.discovered_by, &new.discovered_by)
-                    || new.omit_window < old.omit_window)
+                    || !is_subset(old.discovered_by(), new.discovered_by())
+                    || new.omit_window() < old.omit_window())
         })
     }
 }
@@ -79,22 +76,15 @@ impl Registry {
         // Merge instead of overwriting, because other instances may have written the record since.
         for (name, outbox) in &outboxes {
             let operation = "restoring the record of an outbox";
-            self.upsert(operation, &outbox_id(name), |stored, _| {
-                // The manifest holds the outbox's name and retention. `ids` are the UUIDs of the
-                // collections that have had that name.
-                outbox.manifest.restore(stored);
-                add_names(stored, "ids", &outbox.ids)?;
-                // `declared`: a relay or a writer has configured the outbox. `discoveredBy`: the
-                // sinks that found it by discovery. `embedded`: its own service relays it.
-                if outbox.declared {
-                    stored.insert("declared", true);
-                }
-                add_names(stored, "discoveredBy", &outbox.discovered_by)?;
+            let id = outbox_id(name);
+            self.upsert(operation, &id, |stored: &mut OutboxRecord, _| {
+                outbox.manifest.restore(&mut stored.manifest);
+                stored.add_ids(outbox.ids());
+                stored.declared |= outbox.declared;
+                stored.add_discoverers(outbox.discovered_by());
                 // A stored `false` is kept, because an operator may have cleared the flag.
-                set_default(stored, "embedded", outbox.embedded);
-                // How long a writer that knows of no sink may go on omitting rows. The longer wins.
-                widen_omit_window(stored, outbox.omit_window);
-                Ok(())
+                stored.embedded.get_or_insert(outbox.is_embedded());
+                stored.widen_omit_window(outbox.omit_window());
             })
             .await?;
         }
@@ -114,38 +104,30 @@ impl Registry {
     /// Adds the routes of `sink` that are not registered, with their old times. Idempotent.
     async fn restore_sink(&self, sink: &StoredSink) -> Result<()> {
         let operation = "restoring a sink registration";
-        let entries: Result<Vec<_>, _> = sink.routes.iter().map(bson::serialize_to_bson).collect();
-        let entries = entries.map_err(|error| self.error(operation, error.to_string()))?;
-        let routes: Vec<_> = sink
-            .routes
-            .iter()
-            .map(|entry| entry.route.clone())
-            .collect();
-
-        self.upsert(operation, &sink.id.encode(), |stored, _| {
+        let id = sink.id.encode();
+        self.upsert(operation, &id, |stored: &mut StoredSink, _| {
             // An instance may have registered the sink again since, and its settings win.
-            set_default(stored, "kind", &sink.kind);
-            set_default(stored, "order", sink.order.name());
-            // `mandatory` retries messages that have no consumer. `grace` is how long rows wait for
-            // a handler that no instance runs. From `activeAt` on, all writers store rows for the
-            // sink.
-            if let Some(mandatory) = sink.mandatory {
-                set_default(stored, "mandatory", mandatory);
-            }
-            if let Some(grace) = sink.grace {
-                set_default(stored, "abandonAfter", grace);
-            }
-            set_default(stored, "since", sink.since);
-            set_default(stored, "activeAt", sink.active_at);
+            stored.kind.get_or_insert_with(|| sink.kind().to_owned());
+            stored
+                .order
+                .get_or_insert_with(|| sink.order().name().to_owned());
+            stored.mandatory = stored.mandatory.or(sink.mandatory);
+            stored.abandon_after = stored.abandon_after.or(sink.abandon_after);
+            stored.since.get_or_insert(sink.since());
+            stored.active_at.get_or_insert(sink.active_at());
 
-            for (route, entry) in routes.iter().zip(&entries) {
-                if entries_for(stored, "routes", route)?.next().is_none() {
-                    array(stored, "routes")?.push(entry.clone());
+            for entry in &sink.routes {
+                if stored.route(&entry.route).is_none() {
+                    stored.routes.push(Lossless::new(StoredRoute {
+                        since: Some(entry.since()),
+                        ..StoredRoute::clone(entry)
+                    }));
                 }
             }
             // A restored backup may hold tombstones from before these routes were registered.
-            remove_entries(stored, "removed", &routes)?;
-            Ok(())
+            stored
+                .removed
+                .retain(|tombstone| sink.route(&tombstone.route).is_none());
         })
         .await
     }

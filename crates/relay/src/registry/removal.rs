@@ -1,12 +1,15 @@
 //! Removal of routes by an operator. It leaves tombstones, so that it differs from a loss.
 
-use bson::{Bson, Document, doc};
-use toa_outbox_core::{error::Result, model::route::RouteId, store::feed::ordered::cursor_id};
+use bson::DateTime;
+use toa_outbox_core::{
+    error::Result,
+    model::{route::RouteId, row::Date},
+    store::feed::ordered::cursor_id,
+};
 
 use super::{
     RegistrationId, Registry, RemovedRegistration, SinkRecord, consumers,
-    edit::{array, entries_for, is_listed, remove_entries},
-    get_date, get_datetime, pause_id,
+    records::{Lossless, SinkControls, StoredSink, Tombstone},
 };
 
 const OPERATION: &str = "removing events from a sink";
@@ -20,14 +23,22 @@ impl Registry {
             return self.replace_with_tombstones(&id, routes).await;
         };
 
-        let tombstone = |route: &RouteId, now| {
-            Bson::from(doc! { "route": route.to_string(), "at": now, "masks": selectors })
-        };
-        self.upsert(OPERATION, &id.encode(), |stored, now| {
-            array(stored, "routes")?;
-            let removed = remove_entries(stored, "removed", routes)?;
-            removed.extend(routes.iter().map(|route| tombstone(route, now)));
-            Ok(())
+        let masks: Vec<_> = selectors
+            .iter()
+            .map(|at| DateTime::from_millis(at.0))
+            .collect();
+        self.upsert(OPERATION, &id.encode(), |stored: &mut StoredSink, now| {
+            stored
+                .removed
+                .retain(|entry| !routes.contains(&entry.route));
+            for route in routes {
+                stored.removed.push(Lossless::new(Tombstone {
+                    route: route.clone(),
+                    at: now,
+                    masks: Some(masks.clone()),
+                    cleaned: false,
+                }));
+            }
         })
         .await
     }
@@ -42,19 +53,19 @@ impl Registry {
         id: &RegistrationId,
         routes: &[RouteId],
     ) -> Result<()> {
-        self.update(OPERATION, &id.encode(), |stored, now| {
-            let is_dropped = |entry: &Document| is_listed(entry, routes);
-            let dropped: Vec<Bson> = array(stored, "routes")?
-                .extract_if(.., |entry| entry.as_document().is_some_and(is_dropped))
-                .collect();
-
-            let removed = array(stored, "removed")?;
-            for entry in dropped.iter().filter_map(Bson::as_document) {
-                // Recovery would restore a route that is newer than its tombstone.
-                let at = get_datetime(entry, "since").map_or(now, |since| since.max(now));
-                removed.push(doc! { "route": entry.get("route"), "at": at }.into());
+        self.update(OPERATION, &id.encode(), |stored: &mut StoredSink, now| {
+            let dropped = stored
+                .routes
+                .extract_if(.., |entry| routes.contains(&entry.route));
+            for entry in dropped {
+                stored.removed.push(Lossless::new(Tombstone {
+                    route: entry.route.clone(),
+                    // Recovery would restore a route that is newer than its tombstone.
+                    at: entry.since().max(now),
+                    masks: None,
+                    cleaned: false,
+                }));
             }
-            Ok(())
         })
         .await
     }
@@ -70,13 +81,12 @@ impl Registry {
         }
 
         let id = RegistrationId::new(Some(&sink.outbox), &sink.sink);
-        self.update(OPERATION, &id.encode(), |stored, _| {
-            for entry in entries_for(stored, "removed", &removed.route)? {
-                if get_date(entry, "at") == Some(removed.at) {
-                    entry.insert("cleaned", true);
+        self.update(OPERATION, &id.encode(), |stored: &mut StoredSink, _| {
+            for entry in &mut stored.removed {
+                if entry.route == removed.route && Date::from(entry.at) == removed.at {
+                    entry.cleaned = true;
                 }
             }
-            Ok(())
         })
         .await
     }
@@ -93,7 +103,7 @@ impl Registry {
         }
 
         if !snapshot.sink_names().contains(sink) {
-            for id in [pause_id(sink), consumers::id(sink)] {
+            for id in [SinkControls::id(sink), consumers::id(sink)] {
                 self.delete(OPERATION, &id).await?;
             }
         }

@@ -16,7 +16,7 @@ use std::{
     time::Duration,
 };
 
-use bson::{Bson, Document};
+use bson::Bson;
 use toa_outbox_core::{
     model::{
         event::EventKind,
@@ -123,7 +123,7 @@ impl From<&StoredRoute> for Registration {
     fn from(entry: &StoredRoute) -> Self {
         Self {
             route: entry.route.clone(),
-            since: entry.since.into(),
+            since: entry.since().into(),
         }
     }
 }
@@ -161,8 +161,8 @@ pub struct RegistrySnapshot {
     pub(crate) retry_requests: BTreeMap<String, Date>,
     pub(crate) issues: Vec<ReportedIssue>,
     pub(super) streaks: BTreeMap<String, Streak>,
-    /// The id and the `toaRow` of each cursor that has one.
-    pub(super) toa_rows: Vec<(Document, Bson)>,
+    /// The last row of Toa for each outbox and sink whose cursor has one.
+    pub(super) toa_rows: BTreeMap<(String, String), Bson>,
     /// The sink and the instance of each current health report, with the selector of an instance
     /// that discovers.
     pub(super) reports: BTreeMap<(String, String), Option<RouteId>>,
@@ -403,9 +403,7 @@ impl RegistrySnapshot {
             self.stored
                 .values()
                 .flat_map(|sink| &sink.removed)
-                .any(|tombstone| {
-                    tombstone.route.sink == entry.route.sink && tombstone.masks.contains(&entry.at)
-                })
+                .any(|tombstone| tombstone.route.sink == entry.route.sink && tombstone.masks(entry))
         };
 
         request.routes.iter().any(|route| {
@@ -426,12 +424,12 @@ impl RegistrySnapshot {
 
         let is_covered = |outbox: &str| !self.routes_to(outbox, &id.sink).is_empty();
         let is_in_effect = registered.id == *id || id.outbox.as_deref().is_some_and(is_covered);
-        let differs = registered.order.has_cursor() != request.order.has_cursor();
-        (is_in_effect && differs).then_some(registered.order)
+        let differs = registered.order().has_cursor() != request.order.has_cursor();
+        (is_in_effect && differs).then_some(registered.order())
     }
 
     pub(crate) fn active_at(&self, id: &RegistrationId) -> Option<Date> {
-        self.stored.get(id).map(|sink| sink.active_at.into())
+        self.stored.get(id).map(|sink| sink.active_at().into())
     }
 
     /// Returns how long a writer in the scope of `id` may go on omitting rows after a registration.
@@ -443,7 +441,7 @@ impl RegistrySnapshot {
         self.outboxes
             .iter()
             .filter(is_in_scope)
-            .map(|(_, outbox)| duration(outbox.omit_window))
+            .map(|(_, outbox)| duration(outbox.omit_window()))
             .max()
             .unwrap_or_default()
     }
@@ -484,7 +482,8 @@ impl RegistrySnapshot {
         let routes = if discovered.is_some() {
             self.selected_routes(outbox, source, declared)
         } else {
-            source.routes.iter().map(Registration::from).collect()
+            let entries = source.routes.iter();
+            entries.map(|entry| Registration::from(&**entry)).collect()
         };
 
         // Tombstones are stored per outbox, even for discovered routes. Ignore those of routes that
@@ -515,22 +514,20 @@ impl RegistrySnapshot {
             return None;
         }
 
-        let registered_at = source.routes.iter().map(|entry| entry.at).max();
         Some(SinkRecord {
             outbox: outbox.to_owned(),
             sink: sink.to_owned(),
-            kind: source.kind.clone(),
-            order: source.order,
+            kind: source.kind().to_owned(),
+            order: source.order(),
             mandatory: source.mandatory,
             routes,
             removed,
             former_patterns,
-            registered_at: registered_at.unwrap_or(source.since).into(),
-            grace: source.grace.map(duration),
-            is_abandoned: source.abandoned && source.grace.is_some(),
-            since: source.since.into(),
-            active_at: source.active_at.into(),
-            // When each selector was last registered. `None` marks the routes as declared.
+            registered_at: source.registered_at().unwrap_or(source.since()).into(),
+            grace: source.abandon_after.map(duration),
+            is_abandoned: source.abandoned && source.abandon_after.is_some(),
+            since: source.since().into(),
+            active_at: source.active_at().into(),
             selectors: discovered
                 .map(|sink| sink.routes.iter().map(|entry| entry.at.into()).collect()),
         })
@@ -550,10 +547,10 @@ impl RegistrySnapshot {
 
         let mut routes = Vec::<Registration>::new();
         for entry in &sink.routes {
-            let since = Date::from(entry.since);
+            let since = Date::from(entry.since());
             for route in Selector::from_route(&entry.route).routes(&sink.id.sink, &component) {
                 let mut tombstones = own.into_iter().flat_map(|own| &own.removed);
-                if tombstones.any(|mask| mask.route == route && mask.masks.contains(&entry.at)) {
+                if tombstones.any(|mask| mask.route == route && mask.masks(entry)) {
                     continue;
                 }
                 match routes.iter_mut().find(|known| known.route == route) {

@@ -1,11 +1,12 @@
 use std::sync::OnceLock;
 
+use bson::{Bson, doc};
 use futures::future::try_join_all;
 use mongodb::Collection;
 use test_support::{shared_mongo, unique};
 use toa_outbox_mongodb::MongoDatabase;
 
-use super::{edit::MAX_EDIT_AGE, *};
+use super::{edit::MAX_EDIT_AGE, records::Approval, *};
 
 pub(super) async fn open() -> (Registry, Collection<Document>) {
     let client = shared_mongo().await.client().await;
@@ -79,17 +80,16 @@ async fn stalled_edit_is_repeated_with_a_later_time() {
     let id = request("created").id.encode();
     for write in ["insert", "replace"] {
         let stalled_at = OnceLock::new();
-        let upsert = registry.upsert(write, &id, |stored, now| {
+        let upsert = registry.upsert(write, &id, |stored: &mut Approval, now| {
             if stalled_at.set(now).is_ok() {
                 std::thread::sleep(MAX_EDIT_AGE + Duration::from_millis(50));
             }
-            stored.insert("at", now);
-            Ok(())
+            stored.at = Some(now);
         });
         upsert.await.unwrap();
 
         let stored = documents.find_one(doc! {}).await.unwrap().unwrap();
-        let at = get_datetime(&stored, "at").unwrap();
+        let at = *stored.get_datetime("at").unwrap();
         assert!(at > *stalled_at.get().unwrap(), "{write}");
     }
 }

@@ -308,7 +308,7 @@ impl Attacher {
 
         let manifest = registry.attach(store, snapshot, author, settings).await?;
         // The routes were planned for the name that discovery saw, so they would now be wrong.
-        if is_discovered && manifest.name != Some(id) {
+        if is_discovered && manifest.name() != Some(&id) {
             let problem = "it was renamed while it was being attached";
             return Err(Error::unsupported(self.database().name(), problem));
         }

@@ -229,7 +229,11 @@ impl Phase {
 
     /// Returns the phase of a stored cursor.
     pub fn of(cursor: &Document) -> Self {
-        match cursor.get_str("phase").unwrap_or_default() {
+        Self::parse(cursor.get_str("phase").unwrap_or_default())
+    }
+
+    pub fn parse(name: &str) -> Self {
+        match name {
             "snapshot" => Self::Snapshot,
             "stream" => Self::Stream,
             // Also the safe choice for an unknown phase, because it delivers all outstanding rows.

@@ -81,7 +81,7 @@ impl OutboxObserver<'_> {
                 is_embedded: self
                     .registry
                     .outbox(table)
-                    .is_some_and(|record| record.embedded),
+                    .is_some_and(|record| record.is_embedded()),
                 // Set if a newer release has upgraded the outbox, so that this one cannot serve it.
                 newer_format: self.registry.newer_format(table),
                 moved: self.registry.moved(table),

@@ -1,26 +1,20 @@
 //! The *canary* of a paused sink: one message that a relay sends although the pause is in effect.
 //!
-//! ```js
-//! { _id: { sink },
-//!   paused: { circuit, ..,
-//!     canary: { id, until,            // written by the operator's command
-//!               outbox, row, label,   // written by the relay that claims it, before it sends
-//!               finishedAt, error } } }
-//! ```
-//!
 //! The request is a part of the pause, so it ends with it, and a relay that does not know canaries
 //! stays paused. Only the command lifts the pause.
 
 use std::time::Duration;
 
-use bson::{DateTime, Document, doc};
 use toa_outbox_core::{
     error::Result,
     model::pause::{CanaryId, CanaryMessage, CanaryState},
 };
 use uuid::Uuid;
 
-use crate::registry::{Registry, edit::set_optional, get_datetime, pause_id};
+use crate::registry::{
+    Registry,
+    records::{Lossless, Nullable, SinkControls, StoredCanary, StoredPause},
+};
 
 /// How long a request outlives a command that is killed.
 const REQUEST_TTL: Duration = Duration::from_secs(10);
@@ -29,23 +23,26 @@ impl Registry {
     /// Asks the relays for a canary, if `sink` is paused with the id `circuit`. Concurrent requests
     /// share one.
     pub(crate) async fn request_canary(&self, sink: &str, circuit: &str) -> Result<()> {
-        self.update("requesting a canary", &pause_id(sink), |stored, now| {
-            let Some(pause) = pause_mut(stored, circuit) else {
-                return Ok(());
+        let id = SinkControls::id(sink);
+        self.update("requesting a canary", &id, |controls, now| {
+            let Some(pause) = pause_mut(controls, circuit) else {
+                return;
             };
             let is_running = pause
-                .get_document("canary")
-                .is_ok_and(|canary| is_wanted(canary, now) && !canary.contains_key("finishedAt"));
+                .canary
+                .as_ref()
+                .is_some_and(|canary| canary.is_wanted(now) && !canary.is_finished());
             if is_running {
-                return Ok(());
+                return;
             }
 
-            let id = Uuid::now_v7().simple().to_string();
-            let until = now.saturating_add_duration(REQUEST_TTL);
-            pause.insert("canary", doc! { "id": id, "until": until });
+            pause.canary = Some(Lossless::new(StoredCanary {
+                id: Some(Uuid::now_v7().simple().to_string()),
+                until: Some(now.saturating_add_duration(REQUEST_TTL)),
+                ..StoredCanary::default()
+            }));
             // Ends the backoff of an ordered sink's first row.
-            stored.insert("retryAt", now);
-            Ok(())
+            controls.retry_at = Some(now);
         })
         .await
     }
@@ -57,16 +54,15 @@ impl Registry {
         sink: &str,
         circuit: &str,
     ) -> Result<Option<CanaryState>> {
-        self.update("waiting for a canary", &pause_id(sink), |stored, now| {
-            let Some(canary) = canary_mut(stored, circuit) else {
-                return Ok(None);
-            };
+        let id = SinkControls::id(sink);
+        self.update("waiting for a canary", &id, |controls, now| {
+            let canary = canary_mut(controls, circuit)?;
 
             // Most calls change nothing, so that they do not conflict with the relay's writes.
-            if !is_wanted(canary, now.saturating_add_duration(REQUEST_TTL / 2)) {
-                canary.insert("until", now.saturating_add_duration(REQUEST_TTL));
+            if !canary.is_wanted(now.saturating_add_duration(REQUEST_TTL / 2)) {
+                canary.until = Some(now.saturating_add_duration(REQUEST_TTL));
             }
-            Ok(Some(parse_state(canary)))
+            Some(canary.state())
         })
         .await
     }
@@ -77,11 +73,11 @@ impl Registry {
         sink: &str,
         circuit: &str,
     ) -> Result<Option<CanaryState>> {
-        self.update("withdrawing a canary", &pause_id(sink), |stored, now| {
-            Ok(canary_mut(stored, circuit).map(|canary| {
-                canary.insert("until", now);
-                parse_state(canary)
-            }))
+        let id = SinkControls::id(sink);
+        self.update("withdrawing a canary", &id, |controls, now| {
+            let canary = canary_mut(controls, circuit)?;
+            canary.until = Some(now);
+            Some(canary.state())
         })
         .await
     }
@@ -90,18 +86,20 @@ impl Registry {
     pub(crate) async fn claim_canary(
         &self,
         sink: &str,
-        id: &CanaryId,
+        request: &CanaryId,
         message: &CanaryMessage,
     ) -> Result<bool> {
-        self.update("claiming a canary", &pause_id(sink), |stored, now| {
-            let Some(canary) = request_mut(stored, id).filter(|canary| is_open(canary, now)) else {
-                return Ok(false);
+        let id = SinkControls::id(sink);
+        self.update("claiming a canary", &id, |controls, now| {
+            let canary = request_mut(controls, request);
+            let Some(canary) = canary.filter(|canary| canary.is_open(now)) else {
+                return false;
             };
 
-            canary.insert("outbox", &message.outbox);
-            canary.insert("row", &message.row);
-            canary.insert("label", &message.label);
-            Ok(true)
+            canary.outbox = Some(message.outbox.clone());
+            canary.row = Nullable::Value(message.row.clone());
+            canary.label = Some(message.label.clone());
+            true
         })
         .await
     }
@@ -110,67 +108,30 @@ impl Registry {
     pub(crate) async fn finish_canary(
         &self,
         sink: &str,
-        id: &CanaryId,
+        request: &CanaryId,
         error: Option<&str>,
     ) -> Result<()> {
-        self.update("recording a canary", &pause_id(sink), |stored, now| {
-            if let Some(canary) = request_mut(stored, id) {
-                canary.insert("finishedAt", now);
-                set_optional(canary, "error", error);
+        let id = SinkControls::id(sink);
+        self.update("recording a canary", &id, |controls, now| {
+            if let Some(canary) = request_mut(controls, request) {
+                canary.finished_at = Nullable::Value(now);
+                canary.error = error.map(str::to_owned);
             }
-            Ok(())
         })
         .await
     }
 }
 
-/// Returns the request in a pause document, if a relay may still claim it.
-pub(crate) fn parse_open_request(document: &Document) -> Option<CanaryId> {
-    let pause = document.get_document("paused").ok()?;
-    let canary = pause.get_document("canary").ok()?;
-    let id = canary.get_str("id").ok()?;
-    is_open(canary, get_datetime(document, "now")?).then(|| CanaryId(id.to_owned()))
+fn pause_mut<'a>(controls: &'a mut SinkControls, circuit: &str) -> Option<&'a mut StoredPause> {
+    let pause: &mut StoredPause = controls.paused.get_mut()?;
+    pause.has_id(circuit).then_some(pause)
 }
 
-fn pause_mut<'a>(stored: &'a mut Document, circuit: &str) -> Option<&'a mut Document> {
-    let pause = stored.get_document_mut("paused").ok()?;
-    (pause.get_str("circuit").ok() == Some(circuit)).then_some(pause)
+fn canary_mut<'a>(controls: &'a mut SinkControls, circuit: &str) -> Option<&'a mut StoredCanary> {
+    pause_mut(controls, circuit)?.canary.as_deref_mut()
 }
 
-fn canary_mut<'a>(stored: &'a mut Document, circuit: &str) -> Option<&'a mut Document> {
-    pause_mut(stored, circuit)?.get_document_mut("canary").ok()
-}
-
-fn request_mut<'a>(stored: &'a mut Document, id: &CanaryId) -> Option<&'a mut Document> {
-    let pause = stored.get_document_mut("paused").ok()?;
-    let canary = pause.get_document_mut("canary").ok()?;
-    (canary.get_str("id").ok() == Some(&*id.0)).then_some(canary)
-}
-
-fn is_wanted(canary: &Document, at: DateTime) -> bool {
-    get_datetime(canary, "until").is_some_and(|until| until > at)
-}
-
-fn is_open(canary: &Document, now: DateTime) -> bool {
-    is_wanted(canary, now) && !canary.contains_key("row")
-}
-
-fn parse_state(canary: &Document) -> CanaryState {
-    let text = |field: &str| canary.get_str(field).ok().map(str::to_owned);
-    let Some(row) = text("row") else {
-        return CanaryState::Requested;
-    };
-    let message = CanaryMessage {
-        outbox: text("outbox").unwrap_or_default(),
-        row,
-        label: text("label").unwrap_or_default(),
-    };
-
-    if let Some(error) = text("error") {
-        CanaryState::Failed { message, error }
-    } else if canary.contains_key("finishedAt") {
-        CanaryState::Delivered
-    } else {
-        CanaryState::Sending(message)
-    }
+fn request_mut<'a>(controls: &'a mut SinkControls, id: &CanaryId) -> Option<&'a mut StoredCanary> {
+    let canary = controls.paused.get_mut()?.canary.as_deref_mut()?;
+    (canary.id.as_ref() == Some(&id.0)).then_some(canary)
 }

@@ -3,7 +3,7 @@
 //! It is stored as Base64, so its size and its hash function are part of the stored format.
 
 use base64::{Engine, prelude::BASE64_STANDARD};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize, Serializer};
 use toa_outbox_core::model::canonical::digest;
 
 /// With 20,000 names, it mistakes about one other name in 350 for one of them.
@@ -42,8 +42,14 @@ impl Overflow {
         merged == *self
     }
 
-    pub(super) fn encode(&self) -> Option<String> {
-        (!self.0.is_empty()).then(|| BASE64_STANDARD.encode(&self.0))
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+impl Serialize for Overflow {
+    fn serialize<S: Serializer>(&self, output: S) -> Result<S::Ok, S::Error> {
+        output.serialize_str(&BASE64_STANDARD.encode(&self.0))
     }
 }
 

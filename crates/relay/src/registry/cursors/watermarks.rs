@@ -1,22 +1,15 @@
 //! Records which outboxes had rows at a point in time, per discovering ordered sink.
 //!
-//! ```js
-//! { _id: { watermark: sink },
-//!   start,     // a cluster time
-//!   nonEmpty } // the outboxes that had rows from before `start`
-//! ```
-//!
-//! A change stream from `start` returns every row of any other outbox. This does not depend on the
-//! sink's state, so an old or overwritten watermark is still correct.
+//! A change stream from that time returns every row of any other outbox. This does not depend on
+//! the sink's state, so an old or overwritten watermark is still correct.
 //!
 //! An outbox is discovered only after it has rows. Starting its cursor at the sink's *watermark*,
-//! the document above, lets the sink receive even those first rows in commit order.
+//! that record, lets the sink receive even those first rows in commit order.
 
 use std::{sync::Arc, time::Duration};
 
-use bson::{Document, Timestamp, doc};
+use bson::{Timestamp, doc};
 use futures::{StreamExt, future::ready, stream};
-use serde::Deserialize;
 use toa_outbox_core::{
     error::Result,
     store::{
@@ -28,7 +21,10 @@ use toa_outbox_core::{
 use tokio::{sync::Mutex, time::Instant};
 
 use super::Start;
-use crate::registry::Registry;
+use crate::registry::{
+    Registry,
+    records::{Watermark, encode},
+};
 
 const SAVE_OPERATION: &str = "saving the watermark of an ordered sink";
 
@@ -67,11 +63,11 @@ impl Watermarks {
         // Take a cluster time, and list the outboxes that have rows from before it.
         let watermark = Watermark::measure(database, log).await?;
         for sink in &sinks {
-            let id = id(sink);
+            let id = Watermark::id(sink);
             let key = Key::Registry(&id);
             if let (None, _) = database.get_document(SAVE_OPERATION, key).await? {
                 let mut new = doc! { "_id": &id };
-                new.extend(watermark.fields());
+                new.extend(encode(&watermark));
                 // Insert it. If another instance was faster, its watermark is just as good.
                 database
                     .swap_document(SAVE_OPERATION, key, None, Some(&new), NO_DEADLINE)
@@ -98,7 +94,7 @@ impl Watermarks {
         let operation = "reading the watermark of an ordered sink";
         let (stored, _) = self
             .database
-            .get_document(operation, Key::Registry(&id(sink)))
+            .get_document(operation, Key::Registry(&Watermark::id(sink)))
             .await?;
         let watermark = stored.and_then(|stored| bson::deserialize_from_document(stored).ok());
         let start = watermark.and_then(|watermark: Watermark| watermark.before_first_row(outbox));
@@ -114,8 +110,13 @@ impl Watermarks {
             && *due_at <= Instant::now()
         {
             for sink in &self.sinks {
-                log.set_fields(SAVE_OPERATION, &id(sink), None, watermark.fields())
-                    .await?;
+                log.set_fields(
+                    SAVE_OPERATION,
+                    &Watermark::id(sink),
+                    None,
+                    encode(watermark),
+                )
+                .await?;
             }
             let watermark = Watermark::measure(&self.database, log).await?;
             *next = (watermark, Instant::now() + ADVANCE_INTERVAL);
@@ -128,15 +129,8 @@ impl Registry {
     /// Deletes the watermark of a removed sink, if it has one.
     pub async fn delete_watermark(&self, sink: &str) -> Result<()> {
         let operation = "removing the watermark of an ordered sink";
-        self.delete(operation, &id(sink)).await
+        self.delete(operation, &Watermark::id(sink)).await
     }
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Watermark {
-    start: Timestamp,
-    non_empty: Vec<String>,
 }
 
 impl Watermark {
@@ -163,12 +157,4 @@ impl Watermark {
         let had_rows = self.non_empty.iter().any(|name| name == outbox);
         (!had_rows).then_some(self.start)
     }
-
-    fn fields(&self) -> Document {
-        doc! { "start": self.start, "nonEmpty": &self.non_empty }
-    }
-}
-
-fn id(sink: &str) -> Document {
-    doc! { "watermark": sink }
 }

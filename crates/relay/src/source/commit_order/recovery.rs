@@ -73,7 +73,10 @@ impl Owner<'_> {
                 sleep(LEASE_CHECK_INTERVAL).await;
             }
         };
-        let lost_at = cursor.order_loss.as_ref().map(|loss| loss.at.0);
+        let lost_at = cursor
+            .order_loss
+            .as_ref()
+            .map(|loss| loss.at.timestamp_millis());
         self.wait(lost_at, resumed).await
     }
 }
