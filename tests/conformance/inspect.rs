@@ -360,18 +360,18 @@ async fn failures_are_grouped_and_selected_by_cause() {
 #[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
 async fn bounded_query_reports_unexamined_rows() {
     let fixture = Fixture::new().await;
-    let exceeds = async |is_bounded| {
-        let filter = RowQuery {
-            is_bounded,
-            ..RowQuery::default()
-        };
-        fixture.store.coverage(&filter, &[]).await.unwrap() != Coverage::Complete
+    let exceeds = async |filter: &RowQuery| {
+        fixture.store.coverage(filter, &[]).await.unwrap() != Coverage::Complete
     };
+    let [bounded, unbounded] = [true, false].map(|is_bounded| RowQuery {
+        is_bounded,
+        ..RowQuery::default()
+    });
 
     fixture.fill(SCAN_WINDOW).await;
-    assert!(!exceeds(true).await);
+    assert!(!exceeds(&bounded).await);
     fixture.insert(&["x", "y"].map(row)).await;
-    assert!(exceeds(true).await && !exceeds(false).await);
+    assert!(exceeds(&bounded).await && !exceeds(&unbounded).await);
 }
 
 #[store_test(mongodb, sql, quick, core, every_store)]

@@ -167,7 +167,12 @@ async fn execute(plan: &mut Plan<'_>, dry_run: bool, options: &Options) -> CliRe
 
     let mut document = json!(plan.summary);
     document["dryRun"] = json!(dry_run);
-    output.print(&document, plan.describe(dry_run))?;
+    let text = if dry_run {
+        plan.describe_dry_run()
+    } else {
+        plan.describe()
+    };
+    output.print(&document, text)?;
 
     result?;
     if stop.is_cancelled() {

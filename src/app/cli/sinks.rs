@@ -6,7 +6,10 @@ mod remove;
 
 use clap::Subcommand;
 use serde_json::json;
-use toa_outbox_relay::admin::{limits::ActionLimits, sinks};
+use toa_outbox_relay::admin::{
+    limits::ActionLimits,
+    sinks::{self, UnknownSink},
+};
 use tokio_util::sync::CancellationToken;
 
 use super::{
@@ -114,9 +117,13 @@ const SOON: &str = "within their poll interval (5s by default)";
 
 async fn pause(name: &str, reason: &str, may_be_new: bool, options: &Options) -> CliResult {
     let config = options.load_config()?;
-    let may_be_new = may_be_new || config.selectors().any(|(sink, _)| sink == name);
+    let unknown = if may_be_new || config.selectors().any(|(sink, _)| sink == name) {
+        UnknownSink::Accept
+    } else {
+        UnknownSink::Refuse
+    };
     let database = config.connect().await?;
-    let (pause, is_new) = sinks::pause(&database, name, reason, may_be_new, Some(&actor())).await?;
+    let (pause, is_new) = sinks::pause(&database, name, reason, unknown, Some(&actor())).await?;
 
     let circuit = &pause.circuit;
     let reason = &pause.reason;

@@ -15,7 +15,7 @@ use toa_outbox_relay::admin::{
     audit::{Audit, Intent},
     audit_log::{ActionStatus, AuditResult},
     replay::{Plan, SkipReason, outcomes::Outcomes, subject::describe_action},
-    sinks::{pause, resume},
+    sinks::{UnknownSink, pause, resume},
 };
 use tokio_util::sync::CancellationToken;
 
@@ -212,7 +212,7 @@ fn judge(kind: ActionKind, plan: &Plan<'_>, outcomes: &Outcomes) -> ActionStatus
 }
 
 async fn pause_sink(console: &Console, sink: &str, reason: &str) -> Result<AuditResult> {
-    let (pause, is_new) = pause(&console.database, sink, reason, false, None).await?;
+    let (pause, is_new) = pause(&console.database, sink, reason, UnknownSink::Refuse, None).await?;
 
     Ok(if is_new {
         let outcome = "sink paused; instances stop delivering within a few seconds";

@@ -123,7 +123,7 @@ impl Action {
             let stop = CancellationToken::new();
             plan.run(&admin.actor, &stop, report).await?;
             if stop.is_cancelled() {
-                let counts = plan.describe(false);
+                let counts = plan.describe();
                 let problem = format!("an operator stopped the action in the console; {counts}");
                 return Err(Error::action_failed(problem));
             }

@@ -17,7 +17,7 @@ use super::{
     load_registry,
     preview::Preview,
     rows::{Effort, load_page},
-    sinks,
+    sinks::{self, UnknownSink},
     status::load_status,
 };
 use crate::{
@@ -161,8 +161,9 @@ impl Admin {
     /// Returns [`Error::Setting`] for an unknown sink, and [`Error::ActionFailed`] if someone else
     /// resumed it at once.
     pub async fn pause(&self, sink: &str, reason: &str) -> Result<Pause> {
+        let actor = Some(&self.actor);
         let (pause, _) =
-            sinks::pause(&self.database, sink, reason, false, Some(&self.actor)).await?;
+            sinks::pause(&self.database, sink, reason, UnknownSink::Refuse, actor).await?;
         Ok(pause)
     }
 

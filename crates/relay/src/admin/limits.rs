@@ -35,6 +35,14 @@ pub struct ActionLimits {
     pub approval: Option<String>,
 }
 
+/// The number of rows that an action would send.
+#[derive(Clone, Copy)]
+pub(super) enum RowCount {
+    Exact(u64),
+    /// Counting stopped here.
+    AtLeast(u64),
+}
+
 impl ActionLimits {
     /// Creates limits of which none is set.
     pub fn new() -> Self {
@@ -91,8 +99,7 @@ impl ActionLimits {
     /// the `option` that sets it, and suggests `preview_command`.
     pub(super) fn check_approval(
         &self,
-        rows: u64,
-        is_capped: bool,
+        rows: RowCount,
         option: &str,
         preview_command: &str,
     ) -> Result<()> {
@@ -100,11 +107,13 @@ impl ActionLimits {
             let result = parse_approval(approval).map(drop);
             return result.map_err(|expected| invalid_arg(option, approval, expected));
         }
-        if !Self::needs_approval(rows) {
+
+        let (RowCount::Exact(count) | RowCount::AtLeast(count)) = rows;
+        if !Self::needs_approval(count) {
             return Ok(());
         }
 
-        let rows = at_least(rows, is_capped);
+        let rows = at_least(count, matches!(rows, RowCount::AtLeast(_)));
         let expected = format!(
             "sending {rows} rows requires approval (more than {APPROVAL_THRESHOLD}), so nothing was changed; \
              review them with `{preview_command}`, then pass a ticket id or the approver's name"
@@ -134,22 +143,19 @@ mod tests {
         let mut limits = ActionLimits::default();
         assert!(
             limits
-                .check_approval(APPROVAL_THRESHOLD, false, "approval", "list")
+                .check_approval(RowCount::Exact(APPROVAL_THRESHOLD), "approval", "list")
                 .is_ok()
         );
 
+        let too_many = RowCount::Exact(APPROVAL_THRESHOLD + 1);
         let error = limits
-            .check_approval(APPROVAL_THRESHOLD + 1, false, "approval", "list")
+            .check_approval(too_many, "approval", "list")
             .unwrap_err()
             .to_string();
         assert!(error.contains("101 rows"), "{error}");
 
         limits.approval = Some("OPS-1".into());
-        assert!(
-            limits
-                .check_approval(APPROVAL_THRESHOLD + 1, false, "approval", "list")
-                .is_ok()
-        );
+        assert!(limits.check_approval(too_many, "approval", "list").is_ok());
     }
 
     #[test]

@@ -211,24 +211,32 @@ impl<'a> Plan<'a> {
         }
     }
 
-    fn verb(&self, dry_run: bool) -> &'static str {
+    fn verbs(&self) -> Verbs {
         let is_retry = self.summary.rows > 0 && self.resent_rows == 0;
-        match (self.operation, dry_run) {
-            (RowAction::Replay, false) if is_retry => "cleared any backoff of",
-            (RowAction::Replay, true) if is_retry => "would clear any backoff of",
-            (RowAction::Replay, false) => "replayed",
-            (RowAction::Replay, true) => "would replay",
-            (RowAction::Discard, false) => "discarded",
-            (RowAction::Discard, true) => "would discard",
-        }
+        let (done, planned) = match self.operation {
+            RowAction::Replay if is_retry => {
+                ("cleared any backoff of", "would clear any backoff of")
+            }
+            RowAction::Replay => ("replayed", "would replay"),
+            RowAction::Discard => ("discarded", "would discard"),
+        };
+        Verbs { done, planned }
     }
 
     /// Returns the [`summary`](Self::summary) as a sentence.
-    pub fn describe(&self, dry_run: bool) -> String {
+    pub fn describe(&self) -> String {
+        self.describe_with(self.verbs().done)
+    }
+
+    /// Like [`describe`](Self::describe), for a [dry run](Self::dry_run).
+    pub fn describe_dry_run(&self) -> String {
+        self.describe_with(self.verbs().planned)
+    }
+
+    fn describe_with(&self, verb: &str) -> String {
         let summary = &self.summary;
         format!(
-            "{} {} ({}, {}); {}",
-            self.verb(dry_run),
+            "{verb} {} ({}, {}); {}",
             plural(summary.rows, "row"),
             plural(summary.deliveries, "delivery"),
             plural(summary.bytes, "byte"),
@@ -239,7 +247,7 @@ impl<'a> Plan<'a> {
     /// Describes the result for the audit log, in which the console may mask a parenthesis.
     fn describe_outcome(&self) -> String {
         let rows = plural(self.summary.rows, "row");
-        format!("{} {rows}; {}", self.verb(false), self.describe_rest())
+        format!("{} {rows}; {}", self.verbs().done, self.describe_rest())
     }
 
     fn describe_rest(&self) -> String {
@@ -288,4 +296,10 @@ impl<'a> Plan<'a> {
 
         self.requested.ids.iter().filter_map(message).collect()
     }
+}
+
+/// The verb of an action, for what it has done and for what a dry run would do.
+struct Verbs {
+    done: &'static str,
+    planned: &'static str,
 }

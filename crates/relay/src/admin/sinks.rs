@@ -61,17 +61,25 @@ pub fn require_sink(name: &str, snapshot: &RegistrySnapshot, database: &Database
     Err(invalid_arg("sink", name, expected))
 }
 
+/// What [`pause`] does with the name of a sink that is not registered.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum UnknownSink {
+    Refuse,
+    /// The sink starts out paused once it is registered.
+    Accept,
+}
+
 /// Pauses a sink on all instances. Returns the pause in effect and whether this call created it;
-/// an existing pause is left unchanged. The sink must be registered, unless it `may_be_new`.
+/// an existing pause is left unchanged.
 pub async fn pause(
     database: &DatabaseRef,
     name: &str,
     reason: &str,
-    may_be_new: bool,
+    unknown: UnknownSink,
     actor: Option<&Actor>,
 ) -> Result<(Pause, bool)> {
     let registry = Registry::new(database);
-    if !may_be_new {
+    if unknown == UnknownSink::Refuse {
         require_sink(name, &registry.load().await?, database)?;
     }
 

@@ -12,9 +12,12 @@ use futures::{StreamExt, stream};
 use serde::Serialize;
 use toa_outbox_core::{
     error::Result,
-    lease::group::{
-        Owners,
-        snapshot::{Group, MembershipSnapshot},
+    lease::{
+        group::{
+            Owners,
+            snapshot::{Group, MembershipSnapshot},
+        },
+        protocol::Member,
     },
     model::{
         event::EventKind,
@@ -538,12 +541,12 @@ fn lane_owners(
     assignment: &Owners<'_>,
     backlog: &LaneBacklog,
 ) -> Vec<LaneOwner> {
-    let owner = |instance: Option<&str>, alive, lanes: &[u8]| {
+    let owner = |member: Option<&Member>, lanes: &[u8]| {
         let counts = lanes.iter().filter_map(|lane| backlog.by_lane.get(lane));
         LaneOwner {
             sink: sink.to_owned(),
-            instance: instance.map(str::to_owned),
-            alive,
+            instance: member.map(|member| member.id.to_string()),
+            alive: member.is_some_and(|member| group.is_alive(member)),
             lanes: lanes.len(),
             backlog: counts.sum(),
         }
@@ -554,12 +557,12 @@ fn lane_owners(
     for member in group.serving(outbox) {
         let lanes = group.lanes(member, outbox, assignment);
         unowned.retain(|lane| !lanes.contains(lane));
-        owners.push(owner(Some(&member.id), group.is_alive(member), &lanes));
+        owners.push(owner(Some(member), &lanes));
     }
 
     owners.sort_by(|a, b| a.instance.cmp(&b.instance));
     if !unowned.is_empty() {
-        owners.push(owner(None, false, &unowned));
+        owners.push(owner(None, &unowned));
     }
     owners
 }

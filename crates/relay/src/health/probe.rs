@@ -499,11 +499,13 @@ impl UnreadableProbe {
             return None;
         }
 
-        let count = if self.report.is_complete {
-            invalid.rows.to_string()
+        let is_capped = !self.report.is_complete;
+        let rows = if is_capped {
+            invalid.rows.min(MAX_UNREADABLE)
         } else {
-            at_least(invalid.rows.min(MAX_UNREADABLE), true)
+            invalid.rows
         };
+        let count = at_least(rows, is_capped);
         let examples = invalid.examples.join("; ");
         let list =
             CliCommand::new("list --state unreadable").option("--outbox", self.name.selector());

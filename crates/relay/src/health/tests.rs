@@ -65,8 +65,13 @@ fn set_age(sink: &mut SinkStatus, seconds: i64) {
     });
 }
 
-fn orphan(sink: &mut SinkStatus, is_served: bool) {
-    sink.is_served = is_served;
+fn orphan_one_route(sink: &mut SinkStatus) {
+    sink.is_served = true;
+    sink.orphaned.push("created".into());
+}
+
+fn orphan_all_routes(sink: &mut SinkStatus) {
+    sink.is_served = false;
     sink.orphaned.push("created".into());
 }
 
@@ -101,10 +106,10 @@ const CASES: [(Change, SinkState); 20] = [
         Degraded,
     ),
     (|sink| sink.silent.push("a".into()), Degraded),
-    (|sink| orphan(sink, true), Degraded),
+    (orphan_one_route, Degraded),
     (|sink| report(sink, IssueScope::Key), Degraded),
     (|sink| report(sink, IssueScope::Throughput), Degraded),
-    (|sink| orphan(sink, false), Down),
+    (orphan_all_routes, Down),
     (|sink| report(sink, IssueScope::Sink), Down),
     (|sink| report(sink, IssueScope::Outbox("pots".into())), Down),
     (
@@ -127,10 +132,11 @@ fn states(sinks: Vec<SinkStatus>) -> Vec<SinkState> {
 
 #[test]
 fn rows_without_an_instance_are_an_error_after_a_day() {
-    for is_served in [false, true] {
+    for orphan in [orphan_all_routes, orphan_one_route] {
         for (hours, is_error) in [(23, false), (24, true)] {
             let mut sink = idle_sink("pots");
-            orphan(&mut sink, is_served);
+            orphan(&mut sink);
+            let is_served = sink.is_served;
             set_age(&mut sink, hours * 3600);
 
             let report = assess(Observations {
@@ -173,12 +179,12 @@ fn concurrency_is_advised_only_for_unexplained_lag() {
 
     assert_eq!(advises_concurrency(|sink| sink.dead = 1), Some(true));
     assert_eq!(advises_concurrency(|sink| sink.retrying = 3), None);
-    assert_eq!(advises_concurrency(|sink| orphan(sink, false)), None);
+    assert_eq!(advises_concurrency(orphan_all_routes), None);
 
     let changes: [Change; 4] = [
         |sink| sink.retrying = 1,
         |sink| sink.order = Order::Commit,
-        |sink| orphan(sink, true),
+        orphan_one_route,
         |sink| report(sink, IssueScope::Key),
     ];
     assert_eq!(changes.map(advises_concurrency), [Some(false); 4]);

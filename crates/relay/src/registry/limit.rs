@@ -12,6 +12,7 @@ use toa_outbox_core::{
         routes::{RouteSet, check_route_count, covers},
         selector::{Selector, possible_components},
     },
+    store::RelayRole,
 };
 
 use super::{RegistrationRequest, RegistrySnapshot, SinkRecord};
@@ -33,25 +34,25 @@ impl<'a> From<&'a RouteId> for SinkSelector<'a> {
 
 impl RegistrySnapshot {
     /// Fails if `requests` would take a present or future outbox over the limit, together with the
-    /// registered sinks. `is_embedded` says that they come from the service that writes the outbox.
+    /// registered sinks. `role` is that of the relay that makes them.
     pub(crate) fn check_route_limit(
         &self,
         requests: &[RegistrationRequest],
-        is_embedded: bool,
+        role: RelayRole,
     ) -> Result<()> {
         let (declared, discovering): (Vec<_>, Vec<_>) = requests
             .iter()
             .filter(|request| self.adds_routes(request))
             .partition(|request| request.id.outbox.is_some());
 
-        self.check_declared(&declared, is_embedded)?;
+        self.check_declared(&declared, role)?;
         if discovering.is_empty() {
             return Ok(());
         }
         self.check_discovering(&discovering)
     }
 
-    fn check_declared(&self, requests: &[&RegistrationRequest], is_embedded: bool) -> Result<()> {
+    fn check_declared(&self, requests: &[&RegistrationRequest], role: RelayRole) -> Result<()> {
         let outboxes: BTreeSet<_> = requests
             .iter()
             .filter_map(|request| request.id.outbox.as_ref())
@@ -59,7 +60,7 @@ impl RegistrySnapshot {
 
         for outbox in outboxes {
             // A service is about to hide its outbox from discovering sinks, unless they have it.
-            let hides_outbox = is_embedded
+            let hides_outbox = role == RelayRole::Embedded
                 && self
                     .outbox(outbox)
                     .is_none_or(|record| record.discovered_by().is_empty());
@@ -207,7 +208,7 @@ mod tests {
     }
 
     fn fits(stored: &[RegistrationRequest], requests: &[RegistrationRequest]) -> bool {
-        let result = registered(stored).check_route_limit(requests, false);
+        let result = registered(stored).check_route_limit(requests, RelayRole::Declaring);
         result.is_ok()
     }
 
@@ -245,6 +246,10 @@ mod tests {
     fn discovering_sinks_do_not_count_for_a_new_embedded_outbox() {
         let snapshot = registered(&sinks(None, 0..32, "*"));
         let requests = sinks(Some(POTS), 32..33, "*");
-        assert!(snapshot.check_route_limit(&requests, true).is_ok());
+        assert!(
+            snapshot
+                .check_route_limit(&requests, RelayRole::Embedded)
+                .is_ok()
+        );
     }
 }

@@ -28,6 +28,7 @@ use crate::{
         ActionLimits, Terms,
         audit::{Actor, Audit},
         audit_log::{AuditProgress, AuditResult},
+        limits::RowCount,
         load_registry, outbox_names,
     },
     registry::Registry,
@@ -132,7 +133,8 @@ impl Plan<'_> {
         }
 
         let terms = self.operator.terms;
-        limits.check_approval(self.resent_rows, false, terms.approval, terms.dry_run)?;
+        let rows = RowCount::Exact(self.resent_rows);
+        limits.check_approval(rows, terms.approval, terms.dry_run)?;
         if let Some(approval) = &limits.approval {
             let registry = Registry::new(self.operator.database);
             for sink in &self.sinks {

@@ -22,7 +22,7 @@ use crate::{
         Operator, Terms,
         audit::{Actor, Audit, Intent},
         invalid_arg,
-        limits::{ActionLimits, POLL_INTERVAL},
+        limits::{ActionLimits, POLL_INTERVAL, RowCount},
         load_registry,
     },
     health::sink::{MAX_COUNT, is_truncated},
@@ -147,7 +147,12 @@ impl Resumption<'_> {
         let terms = self.terms;
         // Counting stops at `MAX_COUNT`. A truncated count is a lower bound, so it fails any limit.
         let truncated = is_truncated(backlog.rows);
-        limits.check_approval(backlog.rows, truncated, terms.approval, terms.status)?;
+        let rows = if truncated {
+            RowCount::AtLeast(backlog.rows)
+        } else {
+            RowCount::Exact(backlog.rows)
+        };
+        limits.check_approval(rows, terms.approval, terms.status)?;
 
         if let Some(max) = limits.max_rows
             && (backlog.rows > max || truncated)

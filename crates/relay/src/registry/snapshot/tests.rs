@@ -190,18 +190,16 @@ fn lookups_cover_declared_recorded_and_included_outboxes() {
 
 #[test]
 fn removed_route_is_listed_until_its_rows_are_cleaned() {
-    let records = |labels, cleaned: bool| {
-        snapshot(&[with_tombstone(labels, doc! { "cleaned": cleaned })]).resolve(POTS)
-    };
+    let records = |labels, fields| snapshot(&[with_tombstone(labels, fields)]).resolve(POTS);
 
-    let partly = &records(&["created"], false)[0];
+    let partly = &records(&["created"], doc! { "cleaned": false })[0];
     let routes: Vec<_> = partly.all_routes().cloned().collect();
     assert_eq!(routes, ["created", "deleted"].map(route));
     assert!(partly.is_declared() && !partly.is_removed());
 
-    let wholly = &records(&[], false)[0];
+    let wholly = &records(&[], doc! { "cleaned": false })[0];
     assert!(wholly.is_removed() && !wholly.is_declared());
-    assert!(records(&[], true).is_empty());
+    assert!(records(&[], doc! { "cleaned": true }).is_empty());
 }
 
 #[test]

@@ -52,7 +52,7 @@ pub(super) fn route_limit(
     snapshot: &RegistrySnapshot,
     role: RelayRole,
 ) -> Result<()> {
-    snapshot.check_route_limit(requests, role == RelayRole::Embedded)
+    snapshot.check_route_limit(requests, role)
 }
 
 /// Fails if only a newer release can route the rows of `component`, if it is declared under another
