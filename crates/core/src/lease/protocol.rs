@@ -303,7 +303,7 @@ impl Protocol {
         &self.routes
     }
 
-    pub fn timing(&self) -> Timing {
+    pub(crate) fn timing(&self) -> Timing {
         self.timing
     }
 
@@ -316,7 +316,7 @@ impl Protocol {
     }
 
     /// Returns this member's id, even if its join is still unconfirmed.
-    pub fn member_id(&self) -> Option<&UniqueId> {
+    pub(crate) fn member_id(&self) -> Option<&UniqueId> {
         match &self.state {
             State::Member(member) => Some(&member.id),
             State::Outside(_) | State::Left => None,
@@ -324,14 +324,14 @@ impl Protocol {
     }
 
     /// Returns when in-flight work must be aborted, or `None` if nothing is held or it has passed.
-    pub fn abort_deadline(&self) -> Option<BootInstant> {
+    pub(crate) fn abort_deadline(&self) -> Option<BootInstant> {
         match self.holding {
             Holding::Nothing => None,
             Holding::Lanes(_) | Holding::Releasing(_) => self.abort_at(),
         }
     }
 
-    pub fn has_left(&self) -> bool {
+    pub(crate) fn has_left(&self) -> bool {
         self.state == State::Left
     }
 

@@ -100,7 +100,7 @@ impl ClockSample {
     }
 
     /// Returns `true` if the wall clock gained at least `threshold` since `earlier`.
-    pub fn jumped_ahead(self, earlier: Self, threshold: Duration) -> bool {
+    pub(crate) fn jumped_ahead(self, earlier: Self, threshold: Duration) -> bool {
         i128::from(self.wall_offset) - i128::from(earlier.wall_offset)
             >= threshold.as_millis() as i128
     }

@@ -12,7 +12,7 @@ pub fn abbreviate(text: &str, max_chars: usize) -> Cow<'_, str> {
 }
 
 /// The length of an escape such as `\u0416`.
-pub const ESCAPE_LEN: usize = 6;
+pub(crate) const ESCAPE_LEN: usize = 6;
 
 /// Returns `false` for whitespace, and for what could disguise text: terminal escapes,
 /// bidirectional controls and hidden characters. Joiners are part of many scripts.
@@ -24,7 +24,7 @@ pub fn is_visible(c: char) -> bool {
 }
 
 /// Returns the UTF-16 code unit of the JSON escape that `text` starts with.
-pub fn escaped_unit(text: &str) -> Option<u16> {
+pub(crate) fn escaped_unit(text: &str) -> Option<u16> {
     let digits = text.get(..ESCAPE_LEN)?.strip_prefix("\\u")?;
     let mut bytes = [0; 2];
     hex::decode_to_slice(digits, &mut bytes).ok()?;

@@ -57,14 +57,14 @@ impl GroupState {
     }
 
     /// Returns `true` if every member has acknowledged the current epoch.
-    pub fn is_stable(&self) -> bool {
+    pub(crate) fn is_stable(&self) -> bool {
         self.members
             .iter()
             .all(|member| member.acked_epoch.as_ref() == Some(&self.epoch))
     }
 
     /// Returns `true` if both documents yield the same slots.
-    pub fn same_members(&self, other: &GroupState) -> bool {
+    pub(crate) fn same_members(&self, other: &GroupState) -> bool {
         self.members.len() == other.members.len()
             && self
                 .members
