@@ -144,7 +144,7 @@ impl Health {
         self.0.operations.get_or_init(|| operations);
     }
 
-    /// Fails readiness for the rest of the shutdown.
+    /// Fails readiness until the shutdown ends.
     pub(crate) fn set_draining(&self) {
         lock(&self.0.instance).is_draining = true;
     }

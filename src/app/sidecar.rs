@@ -226,7 +226,7 @@ impl Sidecar {
 
         loop {
             sleep(MIN_DISCOVERY_INTERVAL).await;
-            // Wait for the rest of the interval, or until the change stream shows a new outbox.
+            // Wait until the interval ends, or until the change stream shows a new outbox.
             // With no outbox attached there is no such stream, so poll at the minimum interval.
             if !self.relay.dispatchers.list().is_empty() {
                 let interval = self.config.settings.interval;

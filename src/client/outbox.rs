@@ -229,7 +229,7 @@ impl Outbox {
     /// [Scheduled](crate::Event::not_before) events are not.
     ///
     /// Delivery is best effort, which suits live views, and does not wait for the sinks. A slow
-    /// subscriber blocks nothing: it keeps the latest 1024 messages and the rest are dropped.
+    /// subscriber blocks nothing: it keeps the latest 1024 messages and drops older ones.
     ///
     /// All subscriptions of an outbox share one change stream, which needs the `find` and
     /// `changeStream` privileges on the outbox collection.

@@ -160,9 +160,9 @@ impl Value {
             (Self::Object(fields), [name]) if rule.is_removal() => {
                 fields.retain(|(other, _)| other != name);
             }
-            (Self::Object(fields), [name, rest @ ..]) => {
+            (Self::Object(fields), [name, tail @ ..]) => {
                 for (_, value) in fields.iter_mut().filter(|(other, _)| other == name) {
-                    value.redact_path(rule, rest)?;
+                    value.redact_path(rule, tail)?;
                 }
             }
             (Self::Array(values), _) => {

@@ -85,11 +85,12 @@ use crate::{
         abandonment::HandlerMonitor,
         gauges::Gauges,
         handover::Handover,
+        idle,
         maintainer::{self, RegistryMaintainer},
         rebalance::Rebalance,
         renamed, repair,
         reporter::Reporter,
-        rest, retention, sharding,
+        retention, sharding,
         waiting::Prober,
         watchdog,
     },
@@ -504,7 +505,7 @@ impl Relay {
 
         // The change stream does not watch the lanes of a sink with a cursor.
         if ordered.sinks.is_empty() {
-            self.spawn_cancellable(rest::run(dispatcher.clone(), self.dispatchers.clone()));
+            self.spawn_cancellable(idle::run(dispatcher.clone(), self.dispatchers.clone()));
         }
 
         AttachedOutbox {

@@ -181,7 +181,7 @@ impl<DB: SqlDatabase> Builder<Pool<DB>> {
             async move {
                 let (consumer, budget, pool, inbox, handler) = &*shared;
                 let key = message_key(consumer, &message)?;
-                // The permits limit the handlers to half of the pool, and leave the rest to the
+                // The permits limit the handlers to half of the pool, and leave the other half to the
                 // application.
                 let _permit = budget.acquire().await?;
 

@@ -2,7 +2,8 @@
 //!
 //! A row first waits for its remaining outcomes, so that it needs only one update. It then lingers
 //! to share that update with other rows. A batch takes at most two updates, whatever its event
-//! names and outcomes are: a cheap one for the rows that every sink accepted, and one for the rest.
+//! names and outcomes are: a cheap one for the rows that every sink accepted, and one for the
+//! others.
 //!
 //! The server refuses an update based on a stale registry snapshot. This looks the same as rows
 //! that another instance has completed: nothing matches. So if the snapshot may have expired, the
@@ -336,7 +337,7 @@ impl Completer {
     }
 
     /// Writes `batch` in at most two updates: a cheap one that publishes the finished rows, and one
-    /// for the rest. Returns `false` if the server may have refused them for a stale snapshot.
+    /// for the others. Returns `false` if the server may have refused them for a stale snapshot.
     async fn try_complete(&self, batch: &[&Completion]) -> Result<bool> {
         let outbox = self.store.outbox();
         let snapshot = self.registry.fresh_snapshot().await?;
@@ -375,7 +376,8 @@ impl Completer {
     }
 
     /// Groups the rows by their updates on the `served` routes. Returns two lists: the groups of
-    /// new rows that finish every registered route, which the cheap update publishes, and the rest.
+    /// new rows that finish every registered route, which the cheap update publishes, and the
+    /// others.
     fn group(
         &self,
         batch: &[&Completion],

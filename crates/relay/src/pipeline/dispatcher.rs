@@ -198,8 +198,8 @@ impl Dispatcher {
     pub(crate) fn follow(&self, snapshot: &RegistrySnapshot) {
         let outbox = self.store.outbox();
         let served = snapshot.served(outbox, &self.routes);
-        // `serve` stores the routes, and returns `false` if they are unchanged. The rest only logs.
-        if !self.lanes.serve(served) {
+        let has_changed = self.lanes.serve(served);
+        if !has_changed {
             return;
         }
 

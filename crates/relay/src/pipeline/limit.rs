@@ -45,7 +45,7 @@ struct State {
     capacity: Usage,
     total: Usage,
     /// The polled rows among `total`. They get three quarters of the capacity, which reserves the
-    /// rest for fresh rows.
+    /// remainder for fresh rows.
     backlog: Usage,
     /// Remaining wait time. Once it runs out, sources do not wait until half the capacity is free.
     wait_budget: Duration,

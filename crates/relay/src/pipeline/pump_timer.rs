@@ -1,4 +1,4 @@
-//! Tells the pumps of an outbox when to poll, and its other tasks when it rests.
+//! Tells the pumps of an outbox when to poll, and its other tasks when it is idle.
 
 use std::{mem, sync::Mutex, time::Duration};
 
@@ -33,15 +33,15 @@ pub struct PumpTimer {
 pub(crate) enum Activity {
     #[default]
     Awake,
-    /// Awake, but about to rest unless it has work or is woken.
+    /// Awake, but about to become idle unless it has work or is woken.
     Probing,
     /// It has had nothing to deliver since this time.
-    Resting(Instant),
+    Idle(Instant),
 }
 
 impl Activity {
-    pub(crate) fn is_resting(&self) -> bool {
-        matches!(self, Self::Resting(_))
+    pub(crate) fn is_idle(&self) -> bool {
+        matches!(self, Self::Idle(_))
     }
 }
 
@@ -49,34 +49,34 @@ impl PumpTimer {
     /// Wakes every pump now. Calls coalesce.
     pub fn wake(&self) {
         self.wakeups.send_replace(());
-        self.end_rest();
+        self.mark_awake();
     }
 
     /// Resumes the periodic polls and upkeep.
-    pub(crate) fn end_rest(&self) {
+    pub(crate) fn mark_awake(&self) {
         self.activity
-            .send_if_modified(|activity| mem::take(activity).is_resting());
+            .send_if_modified(|activity| mem::take(activity).is_idle());
     }
 
-    /// Starts to rest, and returns `true`, if the outbox `is_empty`. A wakeup in the meantime
+    /// Marks the outbox as idle, and returns `true`, if it `is_empty`. A wakeup in the meantime
     /// prevents that, because it may be for a row that the probe did not see.
-    pub(crate) async fn rest_if(&self, is_empty: impl Future<Output = bool>) -> bool {
+    pub(crate) async fn idle_if(&self, is_empty: impl Future<Output = bool>) -> bool {
         self.activity.send_replace(Activity::Probing);
         let is_empty = is_empty.await;
 
         self.activity.send_if_modified(|activity| {
             if mem::take(activity) == Activity::Probing && is_empty {
-                *activity = Activity::Resting(Instant::now());
+                *activity = Activity::Idle(Instant::now());
             }
-            activity.is_resting()
+            activity.is_idle()
         })
     }
 
-    /// Waits until the outbox is not resting.
+    /// Waits until the outbox is not idle.
     pub(crate) async fn wait_awake(&self) {
         let mut receiver = self.activity.subscribe();
         // Fails only without a sender, which `self` is.
-        let _ = receiver.wait_for(|activity| !activity.is_resting()).await;
+        let _ = receiver.wait_for(|activity| !activity.is_idle()).await;
     }
 
     /// Wakes every pump after `delay`, unless an earlier wakeup is already scheduled.
@@ -121,17 +121,17 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn wakeup_during_probe_prevents_rest() {
+    async fn wakeup_during_probe_prevents_idling() {
         let timer = PumpTimer::default();
         let is_awake = || timer.wait_awake().now_or_never().is_some();
         let overtaken = async {
-            timer.end_rest();
+            timer.mark_awake();
             true
         };
-        assert!(!timer.rest_if(overtaken).await && is_awake());
-        assert!(!timer.rest_if(ready(false)).await && is_awake());
+        assert!(!timer.idle_if(overtaken).await && is_awake());
+        assert!(!timer.idle_if(ready(false)).await && is_awake());
 
-        assert!(timer.rest_if(ready(true)).await && !is_awake());
+        assert!(timer.idle_if(ready(true)).await && !is_awake());
         timer.wake();
         assert!(is_awake());
     }

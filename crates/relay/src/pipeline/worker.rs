@@ -239,8 +239,8 @@ impl Worker {
 
 /// Takes `first` and the jobs that are waiting, and renders some of their rows.
 fn receive(queues: &mut Queues<'_>, first: Option<Job>, jobs: &mut mpsc::UnboundedReceiver<Job>) {
-    let rest = std::iter::from_fn(|| jobs.try_recv().ok());
-    for job in first.into_iter().chain(rest) {
+    let waiting = std::iter::from_fn(|| jobs.try_recv().ok());
+    for job in first.into_iter().chain(waiting) {
         queues.jobs.push(job);
     }
 

@@ -42,7 +42,7 @@ impl Polls {
     /// Returns `true` if [`wait_first`](Self::wait_first) would have nothing to do.
     pub(super) fn is_first_done(&self) -> bool {
         self.polled.iter().all(CancellationToken::is_cancelled)
-            && self.probers.iter().all(|prober| prober.is_idle())
+            && self.probers.iter().all(|prober| prober.is_clear())
     }
 
     /// Returns once the first poll is done, or at once if it would find no rows. Lanes take a
@@ -60,7 +60,7 @@ impl Polls {
 
     async fn has_waiting(&self) -> Result<bool> {
         for prober in &self.probers {
-            if !prober.is_idle() && prober.run_once().await? > 0 {
+            if !prober.is_clear() && prober.run_once().await? > 0 {
                 return Ok(true);
             }
         }

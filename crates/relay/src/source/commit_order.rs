@@ -5,8 +5,8 @@
 //! transaction that commits late with an older id.
 //!
 //! - **No gaps.** The snapshot covers the rows committed before the cursor's [Start] and the stream
-//!   covers the rest. A row in both is delivered twice only if id order differed from commit order,
-//!   or if the owner changed in between.
+//!   covers the others. A row in both is delivered twice only if id order differed from commit
+//!   order, or if the owner changed in between.
 //! - **Missed rows**, such as a malformed row that was fixed later, are found by the [reader] and
 //!   get a `nextAttemptAt`. The owner's pump then delivers them like any retry, out of order.
 //!   A label that the owner does not serve is delivered the same way by another instance.

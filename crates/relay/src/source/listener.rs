@@ -250,7 +250,7 @@ impl WatchedOutbox {
     /// Dispatches a row if it is due and in an owned lane. Otherwise leaves it to the pump.
     async fn dispatch(&self, inserted: &dyn InsertEvent) {
         let dispatcher = &self.dispatcher;
-        dispatcher.timer.end_rest();
+        dispatcher.timer.mark_awake();
 
         let fetched = inserted.row(&*dispatcher.store);
         // `accept` reports and drops a malformed row, and ignores one that Toa manages.

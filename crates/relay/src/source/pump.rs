@@ -5,7 +5,7 @@
 //!
 //! Without a change stream, the pump for new rows also runs *fast polls*, which need only find the
 //! rows inserted since the previous one. All other polls are *full*. While the outbox
-//! [rests](crate::upkeep::rest), a pump polls only on demand.
+//! is [idle](crate::upkeep::idle), a pump polls only on demand.
 //!
 //! A row that waits for a failing partition or event stays due, because updating it again would
 //! cost more than reading it. A sink's pump pauses in proportion to the time that such reads take.
@@ -123,7 +123,7 @@ enum PollKind {
     Fast,
 }
 
-/// Polls every interval unless the outbox rests, and when woken, until cancelled. Polls never
+/// Polls every interval unless the outbox is idle, and when woken, until cancelled. Polls never
 /// overlap.
 pub(crate) async fn run(pump: Arc<Mutex<Pump>>) {
     let mut schedule = {
@@ -220,13 +220,13 @@ impl Schedule {
                 .min();
 
             // A pump that has failed goes on, because only a successful poll clears its error.
-            let is_resting = self.activity.borrow_and_update().is_resting() && !self.has_failed;
-            let _resting = is_resting.then(|| self.operation.suspend());
+            let is_idle = self.activity.borrow_and_update().is_idle() && !self.has_failed;
+            let _suspended = is_idle.then(|| self.operation.suspend());
 
             // `range` bounds the delay between fast polls, and is `None` while they are disabled. A
-            // fast poll always waits for `range.min`. The rest of the delay is skipped if a writer
+            // fast poll always waits for `range.min`. The remaining delay is skipped if a writer
             // in this process signals `new_rows`.
-            let allows_fast_polls = self.reads_new_rows && !self.has_failed && !is_resting;
+            let allows_fast_polls = self.reads_new_rows && !self.has_failed && !is_idle;
             let range = self
                 .polling
                 .borrow_and_update()
@@ -242,7 +242,7 @@ impl Schedule {
 
             return tokio::select! {
                 biased;
-                _ = self.tick.tick(), if !is_resting => {
+                _ = self.tick.tick(), if !is_idle => {
                     // While fast polls are enabled, make the pumps of all outboxes tick at the same
                     // instants, so that the store can combine their queries.
                     if self.polling.borrow().is_some() {

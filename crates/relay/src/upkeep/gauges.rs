@@ -2,7 +2,7 @@
 //!
 //! Counts are indexed, capped and spaced out to keep database load low. While counting fails, the
 //! age gauges keep growing from their last values, so an outage never looks like an empty backlog.
-//! An outbox whose counts are all zero is not counted again while it [rests](super::rest).
+//! An outbox whose counts are all zero is not counted again while it is [idle](super::idle).
 //!
 //! The spacing protects the database, but must not preserve a state that has ended. An outbox is
 //! therefore first assessed once this instance has its lanes, and a refresh comes early when the
@@ -389,7 +389,7 @@ impl Gauges {
             };
 
             let activity = *dispatcher.timer.activity.borrow();
-            if activity.is_resting() && clear.get(outbox) == Some(&activity) {
+            if activity.is_idle() && clear.get(outbox) == Some(&activity) {
                 let observation = observer.with_counts(Ok(OutboxCounts::default()));
                 return (activity, Ok((observation, UnreadableReport::default())));
             }

@@ -70,7 +70,7 @@ pub(crate) struct Prober {
     sink: Arc<SinkHandle>,
     /// The partitions that the last round found. Locked for a round, so that none overlap.
     known: Mutex<BTreeSet<String>>,
-    is_idle: AtomicBool,
+    is_clear: AtomicBool,
 }
 
 /// What a probe says about the other messages of its partition.
@@ -86,13 +86,13 @@ impl Prober {
             dispatcher: dispatcher.clone(),
             sink: sink.clone(),
             known: Mutex::default(),
-            is_idle: AtomicBool::new(false),
+            is_clear: AtomicBool::new(false),
         }
     }
 
     /// Returns `true` if no message waited when it last looked.
-    pub(crate) fn is_idle(&self) -> bool {
-        self.is_idle.load(Ordering::Relaxed)
+    pub(crate) fn is_clear(&self) -> bool {
+        self.is_clear.load(Ordering::Relaxed)
     }
 
     /// Runs a round every few seconds, until cancelled or no message can wait any more.
@@ -103,7 +103,7 @@ impl Prober {
         // Toa's rows never wait, and without our indexes every round would scan them.
         let toa = operation.retry(|| self.dispatcher.store.toa_outbox()).await;
         if toa.is_some_and(|toa| !toa.has_our_indexes) {
-            self.is_idle.store(true, Ordering::Relaxed);
+            self.is_clear.store(true, Ordering::Relaxed);
             return;
         }
 
@@ -116,8 +116,8 @@ impl Prober {
                 if !self.sink.worker.driver.limits.reports_unroutable {
                     return;
                 }
-                // No message begins to wait while the outbox rests.
-                if activity.is_resting() {
+                // No message begins to wait while the outbox is idle.
+                if activity.is_idle() {
                     let mut receiver = timer.activity.subscribe();
                     // Fails only without a sender, which `timer` is.
                     let _ = receiver.wait_for(|current| *current != activity).await;
@@ -138,7 +138,7 @@ impl Prober {
 
         self.log_new(&partitions, &known);
         *known = partitions.iter().map(|it| it.name.clone()).collect();
-        self.is_idle.store(known.is_empty(), Ordering::Relaxed);
+        self.is_clear.store(known.is_empty(), Ordering::Relaxed);
 
         for partition in &partitions {
             let owned = self.dispatcher.lanes.lanes().routes_for(&[partition.lane]);
@@ -202,7 +202,7 @@ impl Prober {
         for _ in 0..MAX_BATCHES {
             let rows = any_rows(store.first_ids(RowClass::Waiting(waiting)).await?);
             if matches!(transition, Transition::Resume(_)) {
-                // The other instances own most of the lanes, and their outbox may be resting.
+                // The other instances own most of the lanes, and their outbox may be idle.
                 registry
                     .announce_replay(store.outbox(), ANNOUNCEMENT)
                     .await?;

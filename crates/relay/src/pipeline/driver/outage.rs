@@ -12,7 +12,7 @@ use toa_outbox_core::{
     store::sanitize_error,
 };
 
-/// Each of these costs an update of its own, so the rest of a backlog goes without.
+/// Each of these costs an update of its own, so the other deliveries of a backlog go without.
 const MAX_DELIVERIES: usize = 100;
 
 /// An old row that is sent later than this, as by a backfill, may not have waited for the outage.

@@ -575,7 +575,7 @@ impl Partition {
     ) -> Option<Signal> {
         let now = ended.at;
         let mut signal = None;
-        // The events whose breakers open, unless the rest of the batch delivers them.
+        // The events whose breakers open, unless the remainder of the batch delivers them.
         let mut failing = HashMap::new();
         let mut follows_rejection = false;
         let mut is_refused = false;

@@ -2,15 +2,15 @@
 //!
 //! ```text
 //!            ┌─ the row follows the key's last ─┐
-//!  offer ────┴─► waiting ─► loading ──────────► ready ⇄ sending ─► resting ─► idle
-//!                   ▲                             ▲                   │
-//!                   └───────── more to load ──────┴── more to send ───┘
+//!  offer ────┴─► waiting ─► loading ──────────► ready ⇄ sending ─► settling ─► idle
+//!                   ▲                             ▲                    │
+//!                   └───────── more to load ──────┴── more to send ────┘
 //! ```
 //!
 //! A key sends one *run* of consecutive rows at a time, and the next as soon as the sink has
-//! accepted it. Its rows are *in flight* until their results are stored. The key *rests* until then
-//! if it has nothing to send, or has reached its limit. So it is never looked up, blocked or idle
-//! while the outbox does not show what it has sent.
+//! accepted it. Its rows are *in flight* until their results are stored. The key is *settling*
+//! until then if it has nothing to send, or has reached its limit. So it is never looked up,
+//! blocked or idle while the outbox does not show what it has sent.
 //!
 //! A *lookup* is a query for the first outstanding rows of some keys. A key is *long* if its last
 //! lookup found more rows than it could queue.
@@ -122,7 +122,7 @@ struct ActiveKey<T> {
     in_flight: usize,
     /// Links the rows in flight.
     chain: Chain,
-    is_resting: bool,
+    is_settling: bool,
     /// Keeps the key from sending, and applies once it has no rows in flight.
     setback: Option<Setback>,
     /// The polled rows that are left to a lookup, and are parked if the key is blocked.
@@ -335,7 +335,7 @@ impl<T> Keys<T> {
         if offer.row.is_some() && key.holds(number) {
             return;
         }
-        let is_resting = mem::take(&mut key.is_resting);
+        let is_settling = mem::take(&mut key.is_settling);
 
         // The fast path needs no lookup. A row that has failed before is excluded, because only a
         // lookup checks whether its retry is due.
@@ -351,7 +351,7 @@ impl<T> Keys<T> {
             // A poll that finds a key's queue full waits for room, but only while rows keep moving.
             // Each queued row extends the time for which it may wait.
             self.extend_wait(1);
-            if is_new || is_resting {
+            if is_new || is_settling {
                 self.advance(name.clone());
             }
             return;
@@ -382,7 +382,7 @@ impl<T> Keys<T> {
             }
         }
 
-        if is_resting {
+        if is_settling {
             self.advance(name.clone());
         }
     }
@@ -411,7 +411,7 @@ impl<T> Keys<T> {
             window: self.max_run,
             in_flight: 0,
             chain: Chain::default(),
-            is_resting: false,
+            is_settling: false,
             setback: None,
             polled: Vec::new(),
             passed: 0,
@@ -656,7 +656,7 @@ impl<T> Keys<T> {
         if !matches!(key.setback, Some(Setback::Blocked { .. })) && setback.is_some() {
             key.setback = setback;
         }
-        if mem::take(&mut key.is_resting) {
+        if mem::take(&mut key.is_settling) {
             self.advance(name.clone());
         }
     }
@@ -708,8 +708,8 @@ impl<T> Keys<T> {
             return;
         }
         if key.in_flight > 0 {
-            key.is_resting = true;
-            // Thousands of short keys rest at once.
+            key.is_settling = true;
+            // Thousands of short keys settle at once.
             key.queue.shrink_to_fit();
             if !may_send || key.has_more {
                 self.awaits_results = true;

@@ -145,7 +145,7 @@ struct ActiveRow {
 
 impl ActiveJob {
     /// Drops the unrendered rows of the run that has `ack`. They stay outstanding.
-    fn drop_rest_of_run(&mut self, ack: &Option<Ack>) {
+    fn drop_remainder_of_run(&mut self, ack: &Option<Ack>) {
         while self.job.is_next_in_run(ack)
             && let Some((follower, _)) = self.job.rows.pop_front()
         {
@@ -186,7 +186,7 @@ impl Jobs {
             .render(&row.row, &row.attempts, &row.lease.deadline);
         if !rendered.failed.is_empty() {
             // The later rows of the run must not overtake this one, so they stay in the outbox.
-            active.drop_rest_of_run(&ack);
+            active.drop_remainder_of_run(&ack);
             // `self.run` holds the messages of the run's earlier rows. If there are any, do not
             // record the failure, because those may still fail. This row then stays outstanding,
             // and will be the first of another run.

@@ -5,7 +5,7 @@
 //! its first deferral updates the row.
 //!
 //! The messages of a run wait as one entry. Those that do not fit in its batch are queued again
-//! once that has succeeded. After a failure, the rest of the run gets no outcome.
+//! once that has succeeded. After a failure, the remainder of the run gets no outcome.
 //!
 //! A *slot* is the driver's permission to send one batch. A *partition* is a part of the sink that
 //! fails independently, such as an exchange. A *run* is messages of one key that must stay in
@@ -281,8 +281,8 @@ impl<'a> Queues<'a> {
         }
     }
 
-    /// Records the outcomes of each run up to its first failure. The rest of a failed run gets no
-    /// outcome, and the unsent rest of a successful one is queued again.
+    /// Records the outcomes of each run up to its first failure. The remainder of a failed run
+    /// gets no outcome, and the unsent part of a successful one is queued again.
     fn report(&mut self, contents: Contents, outcomes: Vec<Outcome>) {
         let mut sent = contents
             .messages
@@ -468,10 +468,10 @@ impl Queue {
         let first = messages.next();
 
         // The queue of a half-open breaker, and a run, can have both retries and new messages.
-        let rest = messages.take_while(|(message, _)| {
+        let following = messages.take_while(|(message, _)| {
             (message.attempt > 1) == (head.attempt > 1) && message.deadline.is_valid()
         });
-        first.into_iter().chain(rest)
+        first.into_iter().chain(following)
     }
 
     /// Decides what becomes of the messages, which have waited since `queued_at`.

@@ -129,7 +129,7 @@ impl Results {
                 rows.push(row);
             }
             Err(reason) if rows.is_empty() => *found = Found::Blocked { number, reason },
-            // The earlier rows can be sent. `has_more` makes the key look up the rest afterwards.
+            // The earlier rows can be sent. `has_more` makes the key look up the others later.
             Err(_) => *has_more = true,
         }
     }

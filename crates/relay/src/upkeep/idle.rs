@@ -1,10 +1,10 @@
-//! Lets an outbox *rest* while it has nothing to deliver, if the instance has many outboxes.
+//! Marks an outbox as *idle* while it has nothing to deliver, if the instance has many outboxes.
 //!
-//! A resting outbox is not polled, counted or cleaned up. It wakes as soon as it may have work:
+//! An idle outbox is not polled, counted or cleaned up. It wakes as soon as it may have work:
 //!
 //! - Without a change stream, one *probe* replaces each fast poll. It looks for any unpublished
 //!   row, so it also finds late commits and replays.
-//! - A change stream wakes the outbox for each insert, and it rests only while that stream is
+//! - A change stream wakes the outbox for each insert, and it is idle only while that stream is
 //!   current. Updates are not streamed, so a replay announces itself in the registry.
 //!
 //! Every outbox also wakes for a periodic *sweep*, which finds whatever these have missed. A row
@@ -29,7 +29,7 @@ const MIN_OUTBOXES: usize = 10;
 /// The number of poll intervals between sweeps.
 const SWEEP_INTERVALS: u32 = 60;
 
-/// Tries to rest once per poll interval, until cancelled.
+/// Checks once per poll interval whether the outbox can become idle, until cancelled.
 pub(crate) async fn run(dispatcher: Arc<Dispatcher>, dispatchers: Dispatchers) {
     let timer = &dispatcher.timer;
     loop {
@@ -39,7 +39,7 @@ pub(crate) async fn run(dispatcher: Arc<Dispatcher>, dispatchers: Dispatchers) {
         }
 
         let sweep_at = next_tick(Instant::now(), dispatcher.interval * SWEEP_INTERVALS);
-        if timer.rest_if(is_empty(&dispatcher, sweep_at)).await {
+        if timer.idle_if(is_empty(&dispatcher, sweep_at)).await {
             let outbox = dispatcher.store.name();
             tracing::debug!(outbox, "outbox is resting");
             tokio::select! {
