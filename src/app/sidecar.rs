@@ -17,7 +17,7 @@ use toa_outbox_core::{
     lease::Membership,
     model::sink::IssueScope,
     operations::Operation,
-    routing::{component::Component, routes::RouteSet, selector::Selector},
+    routing::{component::Component, selector::Selector},
     store::{DatabaseRef, RelayRole},
     telemetry::{log::LogThrottle, metrics},
     util::{backoff::retry_delays, lock::lock},
@@ -217,7 +217,7 @@ impl Sidecar {
         // These report a failure of the two registry updates below as a health issue.
         let maintenance = |name: &str| {
             self.relay
-                .operations
+                .operations()
                 .add_for_all(name.into(), IssueScope::Maintenance(None))
         };
         let records = maintenance("recording the ids of outboxes");
@@ -228,13 +228,13 @@ impl Sidecar {
             sleep(MIN_DISCOVERY_INTERVAL).await;
             // Wait until the interval ends, or until the change stream shows a new outbox.
             // With no outbox attached there is no such stream, so poll at the minimum interval.
-            if !self.relay.dispatchers.list().is_empty() {
+            if self.relay.outbox_count() > 0 {
                 let interval = self.config.settings.interval;
                 let remaining = interval.saturating_sub(MIN_DISCOVERY_INTERVAL);
-                let _ = timeout(remaining, self.relay.new_outbox.notified()).await;
+                let _ = timeout(remaining, self.relay.wait_new_outbox()).await;
             }
 
-            let snapshot = self.relay.registry.snapshot();
+            let snapshot = self.relay.registry_cache().snapshot();
             // Both arms publish their failures in the metrics and health reports:
             // `attach_discovered` calls `report` itself. `message` is the text with which they are
             // logged below.
@@ -247,11 +247,11 @@ impl Sidecar {
                 }
             };
 
-            let registry = &self.relay.registry.registry;
+            let registry = &self.relay.registry_cache().registry;
             // A recreated outbox has a new collection id. Record it, to recognize the outbox if it
             // is renamed later.
             id_checks += ID_CHECKS_PER_ROUND;
-            if id_checks >= self.relay.dispatchers.list().len() {
+            if id_checks >= self.relay.outbox_count() {
                 id_checks = 0;
                 records.record(registry.record_ids(&snapshot).await);
             }
@@ -270,23 +270,16 @@ impl Sidecar {
 
     /// Keeps the leases in [`Health`] up to date. Returns if a relay task dies.
     pub(crate) async fn report_health(&self) {
-        self.health.set_operations(self.relay.operations.clone());
-        let mut assigned = self.relay.leases.assigned();
+        self.health.set_operations(self.relay.operations().clone());
+        let mut assigned = self.relay.watch_assignments();
         loop {
             assigned.mark_unchanged();
-            let dispatchers = self.relay.dispatchers.list();
-            let lanes = dispatchers
-                .iter()
-                // Include ordered sinks, which have another dispatcher.
-                .map(|dispatcher| dispatcher.lanes.restrict(RouteSet::all()))
-                .map(|ownership| ownership.lanes().list().len())
-                .max();
-
+            let lanes = self.relay.max_owned_lanes();
             self.health.set_lanes(lanes, self.relay.has_leases());
 
             tokio::select! {
                 Ok(()) = assigned.changed() => {}
-                () = self.relay.crashed.cancelled() => return self.health.set_dead_task("a relay task"),
+                () = self.relay.wait_crashed() => return self.health.set_dead_task("a relay task"),
             }
         }
     }
@@ -366,11 +359,8 @@ impl Sidecar {
 
     /// Warns if two outboxes map to the same component name.
     fn warn_duplicates(&self, outboxes: &[PlannedOutbox]) {
-        let dispatchers = self.relay.dispatchers.list();
-        let mut names: HashSet<&str> = dispatchers
-            .iter()
-            .map(|dispatcher| dispatcher.routes.component())
-            .collect();
+        let attached = self.relay.components();
+        let mut names: HashSet<&str> = attached.iter().map(String::as_str).collect();
 
         for PlannedOutbox { store, routes, .. } in outboxes {
             let component = routes.component();
@@ -389,7 +379,7 @@ impl Sidecar {
     fn report(&self, failures: &[AttachFailure]) {
         metrics::set_failed_outboxes(failures.len());
 
-        let attached = self.relay.dispatchers.list().len();
+        let attached = self.relay.outbox_count();
         let causes: Vec<_> = failures
             .iter()
             .map(|failure| failure.cause.clone())
@@ -397,7 +387,7 @@ impl Sidecar {
         self.health.set_outboxes(attached, &causes);
 
         let report = |AttachFailure { scope, cause }: &AttachFailure| {
-            let operations = &self.relay.operations;
+            let operations = self.relay.operations();
             Some(operations.add_failure(cause.clone(), scope.clone()?, None))
         };
         *lock(&self.reported) = failures.iter().filter_map(report).collect();

@@ -37,9 +37,7 @@ use toa_outbox_core::{
 };
 use toa_outbox_relay::{
     admin::Admin,
-    pipeline::{
-        dispatcher::Dispatcher, in_flight::HoldGuard, stats::DetachedStatsWriter, worker::Worker,
-    },
+    pipeline::{in_flight::HoldGuard, stats::DetachedStatsWriter, worker::Worker},
     relay::{AttachedOutbox, Relay, ShutdownReport},
 };
 use tokio::sync::OnceCell;
@@ -172,10 +170,10 @@ impl Outbox {
             && staged.publish_now
         {
             let store = self.inner.store.clone();
-            let dispatcher = attached.dispatcher.clone();
+            let attached = attached.clone();
             relay.spawn_cancellable(async move {
                 match store.wait_durable(&staged.row.to_ref()).await {
-                    Ok(true) => staged.send(&dispatcher),
+                    Ok(true) => staged.send(&attached),
                     Ok(false) => {}
                     Err(error) => tracing::debug!(%error, "leaving the row to a later poll"),
                 }
@@ -186,7 +184,7 @@ impl Outbox {
     /// Triggers a poll now instead of at the next interval. Concurrent calls are coalesced.
     pub fn wake(&self) {
         if let Mode::Relayed(_, attached) = &self.inner.mode {
-            attached.dispatcher.timer.wake();
+            attached.wake_pumps();
         }
     }
 
@@ -335,7 +333,7 @@ impl Outbox {
     /// without routes, and only such a relay omits rows.
     fn has_sinks(&self) -> bool {
         match &self.inner.mode {
-            Mode::Relayed(_, outbox) => outbox.dispatcher.has_consumers(),
+            Mode::Relayed(_, outbox) => outbox.has_consumers(),
             Mode::Writer(_) => true,
             Mode::Inline { .. } => false,
         }
@@ -400,7 +398,7 @@ impl Outbox {
         // Mark the row as in flight until `guard` is dropped. This process sends it on commit, and
         // its own pump must not send it too.
         let guard = match &self.inner.mode {
-            Mode::Relayed(_, attached) => attached.dispatcher.in_flight.hold(&row),
+            Mode::Relayed(_, attached) => attached.hold(&row),
             Mode::Writer(_) | Mode::Inline { .. } => None,
         };
         self.inner.store.insert(session, &document).await?;
@@ -467,18 +465,16 @@ impl Outbox {
         let (lane, pending) = match (&self.inner.mode, not_before) {
             (_, Some(not_before)) => (random_lane(), not_before.max(now)),
             (Mode::Relayed(relay, attached), None) => {
-                let dispatcher = &attached.dispatcher;
                 // The `defer` setting turns off publishing on commit. `can_deliver` is `false` if
                 // no sink of this process can accept the event now.
                 let publish_now =
-                    !settings.defer && dispatcher.can_deliver(&event) && !relay.is_stopping();
+                    !settings.defer && attached.can_deliver(&event) && !relay.is_stopping();
                 let delay = if publish_now {
                     millis(settings.gap())
                 } else {
                     0
                 };
-                // Prefer a lane that this instance owns, so that its own pump recovers the row.
-                (dispatcher.lanes.pick_lane(), now.saturating_add(delay))
+                (attached.pick_lane(), now.saturating_add(delay))
             }
             (Mode::Writer(_) | Mode::Inline { .. }, None) => (random_lane(), now),
         };
@@ -543,10 +539,10 @@ impl StagedRow {
     }
 
     /// Sends the row without reading it. Its transaction must be majority-committed.
-    fn send(self, dispatcher: &Dispatcher) {
+    fn send(self, attached: &AttachedOutbox) {
         if self.publish_now {
             drop(self.guard);
-            dispatcher.publish(&self.row);
+            attached.publish(&self.row);
         }
     }
 }

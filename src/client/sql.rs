@@ -190,11 +190,9 @@ impl<DB: SqlDatabase> Builder<Pool<DB>> {
         // There is one worker per sink, and none without a relay. `operations` tracks failing
         // background requests for the health report.
         let (routes, workers, operations) = match &started {
-            Some(StartedRelay { relay, routes, .. }) => (
-                routes.clone(),
-                &relay.dispatchers.workers[..],
-                relay.operations.clone(),
-            ),
+            Some(StartedRelay { relay, routes, .. }) => {
+                (routes.clone(), relay.workers(), relay.operations().clone())
+            }
             None => (Arc::new(self.routes()?), &[][..], Operations::default()),
         };
         let limiter = BacklogLimiter::new(&self.settings, store, &operations);
@@ -324,16 +322,16 @@ impl<DB: SqlDatabase> SqlOutbox<DB> {
     /// commit. Delivery does not depend on it. Does nothing with [`Settings::defer`].
     pub fn nudge(&self) {
         if let Some(started) = &self.inner.started
-            && !started.relay.settings.defer
+            && !started.relay.settings().defer
         {
-            started.outbox.dispatcher.timer.new_rows.notify_one();
+            started.outbox.notify_new_rows();
         }
     }
 
     /// Triggers a full poll now instead of at the next interval.
     pub fn wake(&self) {
         if let Some(started) = &self.inner.started {
-            started.outbox.dispatcher.timer.wake();
+            started.outbox.wake_pumps();
         }
     }
 

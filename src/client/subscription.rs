@@ -165,18 +165,17 @@ impl SubscriptionHub {
         pattern: &str,
     ) -> Result<Subscription> {
         relay.check_alive()?;
-        let outbox = &outbox.dispatcher;
 
         // The broadcaster appends to `buffer`, and wakes the subscription through this channel.
         let (sender, pushed) = watch::channel(());
         let buffer = Arc::new(Mutex::new(Buffer {
-            max_bytes: relay.settings.max_in_flight_bytes,
+            max_bytes: relay.settings().max_in_flight_bytes,
             ..Buffer::default()
         }));
         let subscriber = Subscriber {
             pattern: pattern.to_owned(),
             // The shared stream may lag, so skip what was committed before this position.
-            since: outbox.store.position().await?,
+            since: outbox.store().position().await?,
             buffer: buffer.clone(),
             sender,
         };
@@ -191,13 +190,13 @@ impl SubscriptionHub {
             }
         }
 
-        let stream = outbox.store.watch().await?;
-        let name = format!("reading {} for subscribers", outbox.store.name());
+        let stream = outbox.store().watch().await?;
+        let name = format!("reading {} for subscribers", outbox.store().name());
         let broadcaster = Arc::new(Broadcaster {
-            store: outbox.store.clone(),
-            routes: outbox.routes.clone(),
+            store: outbox.store().clone(),
+            routes: outbox.routes().clone(),
             subscribers: Mutex::new(vec![subscriber]),
-            operation: relay.operations.add_for_all(name, IssueScope::Auxiliary),
+            operation: relay.operations().add_for_all(name, IssueScope::Auxiliary),
         });
         // Keep only a weak reference, so that the broadcaster is freed when its task ends.
         *current = Arc::downgrade(&broadcaster);

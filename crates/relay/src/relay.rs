@@ -8,12 +8,12 @@
 //!  ordered stream ────────────────────────────┘      outcomes ─► completer ─► row updates
 //! ```
 //!
-//! Each outbox has its own [dispatcher](pipeline::dispatcher) and [completer]. Each sink has one
-//! [worker](pipeline::worker) and one [driver](pipeline::driver) per process.
+//! Each outbox has its own [state](OutboxState), [dispatchers](Dispatcher) and [completer]. Each
+//! sink has one [worker](pipeline::worker) and one [driver](pipeline::driver) per process.
 //!
 //! Only [in-flight rows](pipeline::in_flight) and unwritten outcomes live in memory, so a crash
-//! needs no cleanup. Once the crashed instance's [lease](toa_outbox_core::lease) expires, another instance
-//! takes over its lanes and repeats the unrecorded attempts as their rows become due.
+//! needs no cleanup. Once the crashed instance's [lease](toa_outbox_core::lease) expires, another
+//! instance takes over its lanes and repeats the unrecorded attempts as their rows become due.
 //!
 //! Shutdown stops the sources, drains the workers and flushes the completers. Only then does it
 //! release the lanes, so no other instance sends a row that is still in flight here.
@@ -29,6 +29,7 @@
 //! - An *operation* tracks the errors of a recurring database request for the health report.
 
 pub mod attach;
+mod outbox;
 mod polls;
 pub mod standalone;
 mod supervisor;
@@ -67,9 +68,11 @@ use crate::{
     pipeline::{
         completer::{self, Completer, Rejections},
         completion::Completion,
-        dispatcher::{Dispatcher, Dispatchers, routes_to},
+        dispatcher::Dispatcher,
         in_flight::InFlight,
-        pump_timer::{PollRange, PumpTimer},
+        outbox_state::OutboxState,
+        outboxes::Outboxes,
+        pump_timer::PollRange,
         stats::{StatsCollector, StatsWriter},
         worker::{SinkHandle, Worker, Workers, names_of},
     },
@@ -99,6 +102,7 @@ use attach::{Attacher, PlannedOutbox};
 use polls::Polls;
 use supervisor::{Supervisor, Task};
 
+pub use outbox::AttachedOutbox;
 pub use supervisor::ShutdownReport;
 
 /// Upper bound on the time a completion waits to be batched with others.
@@ -116,14 +120,14 @@ const ASSUMED_IN_FLIGHT: u32 = 1000;
 
 /// Handle to the relay's tasks. Dropping it starts a graceful shutdown in the background.
 pub struct Relay {
-    pub settings: Settings,
+    settings: Settings,
     database: DatabaseRef,
-    pub leases: Leases,
-    pub dispatchers: Dispatchers,
-    pub registry: Arc<RegistryCache>,
-    pub operations: Operations,
+    leases: Leases,
+    outboxes: Outboxes,
+    registry: Arc<RegistryCache>,
+    operations: Operations,
     /// Notified when the change stream of a discovering relay sees a row in an unknown outbox.
-    pub new_outbox: Arc<Notify>,
+    new_outbox: Arc<Notify>,
     role: RelayRole,
     /// Whether the gauges include the totals of each outbox.
     with_backlog: bool,
@@ -139,7 +143,7 @@ pub struct Relay {
     /// Cancelled once all delivery tasks have ended.
     drained: CancellationToken,
     /// Cancelled when a task panics or the runtime drops it, which also ends the relay.
-    pub crashed: CancellationToken,
+    crashed: CancellationToken,
     crash_log: Once,
     /// Whether [`observe`](Self::observe) has seen every lease held.
     has_leased: AtomicBool,
@@ -180,7 +184,7 @@ impl Relay {
             drained: CancellationToken::new(),
             crashed: CancellationToken::new(),
             leave: membership.leave.clone(),
-            dispatchers: Dispatchers::new(workers.workers),
+            outboxes: Outboxes::new(workers.workers),
             shutdown_timeout: attacher.settings.shutdown_timeout,
         };
 
@@ -192,7 +196,7 @@ impl Relay {
             settings: attacher.settings.clone(),
             database: attacher.database().clone(),
             leases,
-            dispatchers: supervisor.dispatchers.clone(),
+            outboxes: supervisor.outboxes.clone(),
             registry: attacher.cache.clone(),
             operations,
             new_outbox: Arc::default(),
@@ -222,7 +226,7 @@ impl Relay {
         // These two are `Completion` tasks, so that they keep running while a shutdown drains.
         let maintainer = RegistryMaintainer::new(
             &self.registry,
-            &self.dispatchers,
+            &self.outboxes,
             &self.settings,
             &attacher.requests,
             &self.operations,
@@ -242,7 +246,7 @@ impl Relay {
             selectors,
             cache: self.registry.clone(),
             instance: self.leases.instance.clone(),
-            workers: self.dispatchers.workers.clone(),
+            workers: self.outboxes.workers().clone(),
             operations: self.operations.clone(),
         };
         self.spawn(Task::Completion(reporter.run(self.drained.clone()).boxed()));
@@ -254,7 +258,7 @@ impl Relay {
             .operations
             .add_for(name, Vec::new(), IssueScope::Maintenance(None));
         self.spawn_cancellable(renamed::monitor(
-            self.dispatchers.clone(),
+            self.outboxes.clone(),
             self.registry.clone(),
             operation,
             self.settings.interval,
@@ -265,7 +269,7 @@ impl Relay {
     ///
     /// The first call also starts the tasks that watch all outboxes, so make it even without any.
     pub fn attach(&self, outboxes: Vec<PlannedOutbox>) -> Vec<Arc<AttachedOutbox>> {
-        let total = self.dispatchers.list().len() + outboxes.len();
+        let total = self.outboxes.count() + outboxes.len();
         let mut attached = Vec::new();
         let mut subscribers = Vec::new();
         for outbox in &outboxes {
@@ -283,7 +287,7 @@ impl Relay {
             // Joining a lease group can take one lease period. If nothing is discovered yet, join
             // now, so that it does not delay the first outbox.
             if total == 0 && self.role == RelayRole::Discovering {
-                let workers = self.dispatchers.workers.iter();
+                let workers = self.outboxes.workers().iter();
                 self.leases
                     .join_early(workers.map(|worker| worker.name.clone()));
             }
@@ -303,19 +307,25 @@ impl Relay {
     /// share the memory for deduplication and reads.
     fn start_outbox(
         &self,
-        outbox: &PlannedOutbox,
+        planned: &PlannedOutbox,
         ownership: &Ownership,
         total: usize,
     ) -> AttachedOutbox {
-        // The completer uses this timer to wake the pumps when a retry is due.
-        let timer = Arc::default();
-        let in_flight = InFlight::new(dedup_capacity(&self.settings, total));
         let (completions, receiver) = mpsc::unbounded_channel();
-        let sinks = self.sink_handles(outbox, &completions);
+        let sinks = self.sink_handles(planned, &completions);
+        let outbox = Arc::new(OutboxState::new(
+            planned.store.clone(),
+            planned.routes.clone(),
+            ownership.clone(),
+            self.registry.clone(),
+            InFlight::new(dedup_capacity(&self.settings, total)),
+            self.settings.interval,
+            self.outboxes.progress().clone(),
+        ));
 
-        self.start_upkeep(outbox, &sinks, &timer);
+        self.start_upkeep(&outbox, &sinks);
 
-        let completer = self.new_completer(outbox, &sinks, &in_flight, &timer);
+        let completer = self.new_completer(&outbox, &sinks);
         self.spawn(Task::Completion(
             completer.run(receiver, self.drained.clone()).boxed(),
         ));
@@ -324,29 +334,15 @@ impl Relay {
         let (ordered, sinks) = sinks
             .into_iter()
             .partition(|sink| sink.worker.options.order.has_cursor());
-        let new_dispatcher = |sinks: Vec<Arc<SinkHandle>>| {
-            Arc::new(Dispatcher {
-                store: outbox.store.clone(),
-                routes: outbox.routes.clone(),
-                lanes: ownership.restrict(routes_to(&sinks)),
-                registry: self.registry.clone(),
-                in_flight: in_flight.clone(),
-                sinks,
-                interval: self.settings.interval,
-                timer: timer.clone(),
-                progress: self.dispatchers.progress.clone(),
-                log_throttle: Mutex::default(),
-            })
-        };
-        let read_size = ReadSize::new(&self.settings, total);
-        let attached =
-            self.start_sources(new_dispatcher(sinks), new_dispatcher(ordered), read_size);
+        let dispatcher = Dispatcher::new(&outbox, sinks);
+        let ordered = Dispatcher::new(&outbox, ordered);
+        let polls = self.start_sources(&dispatcher, &ordered, ReadSize::new(&self.settings, total));
 
-        // List the dispatcher for the change listener and for rebalances, and tell it which of its
+        // List the outbox for the change listener and for rebalances, and tell it which of its
         // routes the registry lets this instance serve.
-        self.dispatchers.add(&attached.dispatcher);
-        attached.dispatcher.follow(&self.registry.snapshot());
-        attached
+        self.outboxes.add(&dispatcher);
+        outbox.follow(&self.registry.snapshot());
+        AttachedOutbox::new(dispatcher, polls)
     }
 
     /// Returns a handle for each sink that has a route from `outbox`.
@@ -356,7 +352,7 @@ impl Relay {
         completions: &mpsc::UnboundedSender<Vec<Completion>>,
     ) -> Vec<Arc<SinkHandle>> {
         let mut sinks = Vec::new();
-        for worker in self.dispatchers.workers.iter() {
+        for worker in self.outboxes.workers().iter() {
             let metrics = routes.metrics(&worker.name, self.database.capabilities().has_entities);
             let sink_routes = routes.for_sink(&worker.name);
             if sink_routes.is_empty() {
@@ -378,13 +374,9 @@ impl Relay {
     }
 
     /// Returns the task that writes the outcomes of `sinks` to `outbox`.
-    fn new_completer(
-        &self,
-        PlannedOutbox { store, routes, .. }: &PlannedOutbox,
-        sinks: &[Arc<SinkHandle>],
-        in_flight: &Arc<InFlight>,
-        timer: &Arc<PumpTimer>,
-    ) -> Completer {
+    fn new_completer(&self, outbox: &OutboxState, sinks: &[Arc<SinkHandle>]) -> Completer {
+        let store = outbox.store();
+
         // How long an outcome waits to share a database update with others.
         let mut linger = (self.settings.interval / 10).min(MAX_LINGER);
         if let NewRows::Poll { max, .. } = self.database.capabilities().new_rows {
@@ -405,12 +397,12 @@ impl Relay {
 
         Completer {
             store: store.clone(),
-            routes: routes.clone(),
+            routes: outbox.routes().clone(),
             registry: self.registry.clone(),
-            in_flight: in_flight.clone(),
+            in_flight: outbox.in_flight().clone(),
             linger,
             flush_rx: self.flush_rx.clone(),
-            timer: timer.clone(),
+            timer: outbox.timer().clone(),
             sinks: sinks.to_vec(),
             operation: recording(),
             rejections: Rejections {
@@ -421,20 +413,10 @@ impl Relay {
     }
 
     /// Starts the tasks that maintain an outbox.
-    fn start_upkeep(
-        &self,
-        outbox: &PlannedOutbox,
-        sinks: &[Arc<SinkHandle>],
-        timer: &Arc<PumpTimer>,
-    ) {
-        let PlannedOutbox { store, routes, .. } = outbox;
+    fn start_upkeep(&self, outbox: &Arc<OutboxState>, sinks: &[Arc<SinkHandle>]) {
+        let store = outbox.store();
         let repairs = self.maintenance(store, "verifying the index of deliveries");
-        self.spawn_cancellable(repair::run(
-            store.clone(),
-            self.registry.clone(),
-            timer.clone(),
-            repairs,
-        ));
+        self.spawn_cancellable(repair::run(outbox.clone(), repairs));
 
         if self.database.capabilities().is_sharded && !sinks.is_empty() {
             let operations = self.operations.clone();
@@ -442,22 +424,18 @@ impl Relay {
         }
 
         let cleaner = retention::Cleaner {
-            store: store.clone(),
-            registry: self.registry.clone(),
+            outbox: outbox.clone(),
             configured: self.settings.retention,
             may_migrate: self.settings.auto_migrate,
-            timer: timer.clone(),
             operation: self.maintenance(store, "expiring finished rows"),
         };
-        self.spawn_cancellable(cleaner.run(self.settings.interval));
+        self.spawn_cancellable(cleaner.run());
 
         let handlers = HandlerMonitor {
-            store: store.clone(),
-            routes: routes.clone(),
-            cache: self.registry.clone(),
+            outbox: outbox.clone(),
             operation: self.maintenance(store, "looking after absent handlers"),
         };
-        self.spawn_cancellable(handlers.run(self.settings.interval));
+        self.spawn_cancellable(handlers.run());
     }
 
     fn maintenance(&self, store: &StoreRef, action: &str) -> Operation {
@@ -470,66 +448,68 @@ impl Relay {
     /// and the tasks of each sink. `ordered` has the sinks with a cursor, `dispatcher` the others.
     fn start_sources(
         &self,
-        dispatcher: Arc<Dispatcher>,
-        ordered: Arc<Dispatcher>,
+        dispatcher: &Arc<Dispatcher>,
+        ordered: &Arc<Dispatcher>,
         read_size: ReadSize,
-    ) -> AttachedOutbox {
+    ) -> Polls {
+        let outbox = dispatcher.outbox();
         let mut polled = Vec::new();
 
         // A pump without a sink polls for new rows, and one with a sink for that sink's retries.
         // The mutex lets `run_once` drive a pump that also runs in the background.
         let mut new_pump = |dispatcher: &Arc<Dispatcher>, sink: Option<&Arc<SinkHandle>>| {
             let pump = Pump::new(dispatcher, sink, &self.operations, read_size);
-            polled.push(pump.polled.clone());
+            polled.push(pump.first_poll());
             Arc::new(tokio::sync::Mutex::new(pump))
         };
 
         let mut pumps = Vec::new();
-        if !dispatcher.sinks.is_empty() {
-            pumps.push(new_pump(&dispatcher, None));
+        if !dispatcher.sinks().is_empty() {
+            pumps.push(new_pump(dispatcher, None));
         }
-        for source in [&dispatcher, &ordered] {
-            pumps.extend(source.sinks.iter().map(|sink| new_pump(source, Some(sink))));
+        for source in [dispatcher, ordered] {
+            pumps.extend(
+                source
+                    .sinks()
+                    .iter()
+                    .map(|sink| new_pump(source, Some(sink))),
+            );
         }
 
         for pump in &pumps {
             self.spawn_cancellable(pump::run(pump.clone()));
         }
         let mut probers = Vec::new();
-        for source in [&dispatcher, &ordered] {
-            for sink in &source.sinks {
+        for source in [dispatcher, ordered] {
+            for sink in source.sinks() {
                 self.start_sink(source, sink);
-                probers.push(self.start_prober(source, sink));
+                probers.push(self.start_prober(outbox, sink));
             }
         }
 
         // The change stream does not watch the lanes of a sink with a cursor.
-        if ordered.sinks.is_empty() {
-            self.spawn_cancellable(idle::run(dispatcher.clone(), self.dispatchers.clone()));
+        if ordered.sinks().is_empty() {
+            self.spawn_cancellable(idle::run(outbox.clone(), self.outboxes.clone()));
         }
 
-        AttachedOutbox {
-            polls: Polls {
-                store: dispatcher.store.clone(),
-                pumps,
-                polled,
-                probers,
-            },
-            dispatcher,
-            attached_at: Instant::now(),
+        Polls {
+            store: outbox.store().clone(),
+            pumps,
+            polled,
+            probers,
         }
     }
 
     /// Starts the task for the messages of `sink` that wait for a consumer.
-    fn start_prober(&self, dispatcher: &Arc<Dispatcher>, sink: &Arc<SinkHandle>) -> Arc<Prober> {
-        let store = &dispatcher.store;
+    fn start_prober(&self, outbox: &Arc<OutboxState>, sink: &Arc<SinkHandle>) -> Arc<Prober> {
+        let store = outbox.store();
         let operation = self.operations.add_for_sink(
             format!("looking after waiting messages in {}", store.name()),
             &sink.worker.name,
             IssueScope::Maintenance(Some(store.outbox().to_owned())),
         );
 
-        let prober = Arc::new(Prober::new(dispatcher, sink));
+        let prober = Arc::new(Prober::new(outbox, sink));
         self.spawn_cancellable(prober.clone().run(operation));
         prober
     }
@@ -537,16 +517,18 @@ impl Relay {
     /// Takes over the deliveries of the sink's other patterns. Starts its own sources only then,
     /// so that later events do not overtake them.
     fn start_sink(&self, dispatcher: &Arc<Dispatcher>, sink: &Arc<SinkHandle>) {
+        let outbox = dispatcher.outbox();
+        let malformed = dispatcher.malformed_reporter();
         let operations = &self.operations;
         let stop = self.stop.clone();
         let (done, is_done) = oneshot::channel();
-        self.spawn_cancellable(Handover::new(dispatcher, sink, operations).run(done));
+        self.spawn_cancellable(Handover::new(outbox, sink, operations).run(done));
 
         let canary = CanarySource::new(dispatcher, sink, operations);
         let mut sources = vec![canary.run(stop.clone()).boxed()];
-        if let Some(keyed) = KeyOrderDelivery::new(dispatcher, sink, operations) {
+        if let Some(keyed) = KeyOrderDelivery::new(outbox, malformed, sink, operations) {
             sources.push(keyed.run(stop).boxed());
-        } else if let Some(stream) = CommitOrderDelivery::new(dispatcher, sink, operations) {
+        } else if let Some(stream) = CommitOrderDelivery::new(outbox, malformed, sink, operations) {
             sources.push(stream.run(stop).boxed());
         }
 
@@ -566,9 +548,10 @@ impl Relay {
         // The commit hook is not enough for key order: only a lane's owner sends, so it has to see
         // the rows of other instances.
         let has_commit_hook = self.role == RelayRole::Embedded && capabilities.has_commit_hook;
-        let dispatchers = self.dispatchers.list();
-        let mut sinks = dispatchers.iter().flat_map(|dispatcher| &dispatcher.sinks);
-        let is_keyed = sinks.any(|sink| sink.sequencer.is_some());
+        let dispatchers = self.outboxes.dispatchers();
+        let is_keyed = dispatchers
+            .iter()
+            .any(|dispatcher| dispatcher.has_key_order());
         if self.settings.defer || (has_commit_hook && !is_keyed) {
             return;
         }
@@ -576,13 +559,13 @@ impl Relay {
         let source = match capabilities.new_rows {
             NewRows::Stream(source) => source,
             NewRows::Poll { min, max } => {
-                return self.dispatchers.set_polling(Some(PollRange { min, max }));
+                return self.outboxes.set_polling(Some(PollRange { min, max }));
             }
         };
 
         let listener = ChangeListener {
             source,
-            dispatchers: self.dispatchers.clone(),
+            outboxes: self.outboxes.clone(),
             assigned: self.leases.assigned(),
             discovery: self.new_outbox.clone(),
             all_outboxes: self.role == RelayRole::Discovering,
@@ -597,7 +580,7 @@ impl Relay {
     fn start_gauges(&self) {
         let gauges = Gauges::new(
             &self.registry,
-            &self.dispatchers,
+            &self.outboxes,
             &self.stats,
             &self.operations,
             self.settings.interval,
@@ -621,25 +604,16 @@ impl Relay {
 
     /// Polls `outbox` once and waits until the outcomes are written or the relay has stopped.
     pub async fn run_once(&self, outbox: &AttachedOutbox) -> Result<()> {
-        let poll = async {
-            let assigned = outbox.dispatcher.lanes.wait_assigned();
-            // Without an assignment, poll whatever lanes there are.
-            let _ = tokio::time::timeout(ASSIGNMENT_TIMEOUT, assigned).await;
-            outbox.polls.run_once().await?;
-            outbox.dispatcher.in_flight.flush().await;
-            Ok(())
-        };
-
         let result = tokio::select! {
             biased;
             // A shutdown that times out never releases its in-flight rows.
             _ = self.finished.clone() => Ok(()),
-            result = poll => result,
+            result = outbox.run_once() => result,
         };
         self.check_alive().and(result)
     }
 
-    /// Fails if the relay has [crashed](Self::crashed). The first failure is also logged.
+    /// Fails if the relay has [crashed](Self::wait_crashed). The first failure is also logged.
     pub fn check_alive(&self) -> Result<()> {
         if !self.crashed.is_cancelled() {
             return Ok(());
@@ -666,15 +640,70 @@ impl Relay {
             has_crashed: self.crashed.is_cancelled(),
             ..Instance::default()
         };
-        observe_instance(lifecycle, &self.dispatchers.workers, &self.operations)
+        observe_instance(lifecycle, self.outboxes.workers(), &self.operations)
+    }
+
+    pub fn settings(&self) -> &Settings {
+        &self.settings
+    }
+
+    pub fn registry_cache(&self) -> &RegistryCache {
+        &self.registry
+    }
+
+    pub fn operations(&self) -> &Operations {
+        &self.operations
+    }
+
+    /// Returns the worker of each sink.
+    pub fn workers(&self) -> &[Arc<Worker>] {
+        self.outboxes.workers()
+    }
+
+    /// Returns the number of attached outboxes.
+    pub fn outbox_count(&self) -> usize {
+        self.outboxes.count()
+    }
+
+    /// Returns the component name of each attached outbox.
+    pub fn components(&self) -> Vec<String> {
+        let outboxes = self.outboxes.list();
+        outboxes
+            .iter()
+            .map(|outbox| outbox.routes().component().to_owned())
+            .collect()
+    }
+
+    /// Returns the most lanes that this instance owns in one outbox, or `None` if none is attached.
+    pub fn max_owned_lanes(&self) -> Option<usize> {
+        let outboxes = self.outboxes.list();
+        outboxes
+            .iter()
+            .map(|outbox| outbox.lanes().list().len())
+            .max()
+    }
+
+    /// Returns a receiver that changes whenever lanes are assigned or revoked.
+    pub fn watch_assignments(&self) -> watch::Receiver<()> {
+        self.leases.assigned()
+    }
+
+    /// Waits until the change stream sees a row in an outbox that is not attached. Cancel safe.
+    pub async fn wait_new_outbox(&self) {
+        self.new_outbox.notified().await;
+    }
+
+    /// Waits until a task panics or the runtime drops it, which also ends the relay. Cancel safe.
+    pub async fn wait_crashed(&self) {
+        self.crashed.cancelled().await;
     }
 
     /// Returns `true` if the lease of every sink is valid.
     pub fn has_leases(&self) -> bool {
-        self.dispatchers
-            .workers
+        self.outboxes
+            .workers()
             .iter()
-            .all(|worker| self.dispatchers.has_lease(&worker.name))
+            .all(|worker| self.outboxes.has_lease(&worker.name))
     }
 
     pub fn is_stopping(&self) -> bool {
@@ -693,13 +722,13 @@ impl Relay {
     /// [first poll](polls) before that. The wait uses up to half of the shutdown timeout.
     pub async fn shutdown_after_poll(&self, outbox: &AttachedOutbox) -> ShutdownReport {
         let max_wait = ASSIGNMENT_TIMEOUT.min(self.settings.shutdown_timeout / 2);
-        let deadline = outbox.attached_at + max_wait;
-        if outbox.polls.is_first_done() || Instant::now() >= deadline {
+        let deadline = outbox.attached_at() + max_wait;
+        if outbox.polls().is_first_done() || Instant::now() >= deadline {
             return self.shutdown().await;
         }
 
         self.closing.cancel();
-        let polls = outbox.polls.clone();
+        let polls = outbox.polls().clone();
         let stop = self.stop.clone();
         self.spawn_cancellable(async move {
             if let Ok(Err(error)) = timeout_at(deadline, polls.wait_first()).await {
@@ -726,7 +755,7 @@ fn start_membership(
     // that it ends as soon as a shutdown begins.
     supervisor.delivery_tasks.spawn(
         watchdog::run(
-            supervisor.dispatchers.clone(),
+            supervisor.outboxes.clone(),
             membership.operations.clone(),
             attacher.settings.clone(),
             membership.unhealthy,
@@ -737,7 +766,7 @@ fn start_membership(
 
     let (flush_tx, flush_rx) = watch::channel(false);
     let rebalance = Rebalance {
-        dispatchers: supervisor.dispatchers.clone(),
+        outboxes: supervisor.outboxes.clone(),
         registry: attacher.cache.clone(),
         draining: Mutex::default(),
         flush_tx,
@@ -774,10 +803,4 @@ pub fn observe_instance(
         warnings: operations.warnings(),
         ..lifecycle
     }
-}
-
-pub struct AttachedOutbox {
-    pub dispatcher: Arc<Dispatcher>,
-    polls: Polls,
-    attached_at: Instant,
 }

@@ -341,7 +341,7 @@ impl Builder<Database> {
         // `operations` tracks failing background requests for the health report. There is one
         // worker per sink, and none in a writer, which only inserts rows.
         let (operations, workers) = match &mode {
-            Mode::Relayed(relay, _) => (&relay.operations, &relay.dispatchers.workers[..]),
+            Mode::Relayed(relay, _) => (relay.operations(), relay.workers()),
             Mode::Writer(operations) => (operations, &[][..]),
             Mode::Inline {
                 operations,

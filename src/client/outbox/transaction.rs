@@ -290,7 +290,7 @@ impl Outbox {
                 // commit, so send them now. A writer has no relay, and leaves them to another
                 // process.
                 if let Mode::Relayed(_, attached) = &outbox.inner.mode {
-                    staged.send(&attached.dispatcher);
+                    staged.send(attached);
                 }
             }
             return Ok(value);

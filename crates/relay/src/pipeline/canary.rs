@@ -16,11 +16,11 @@ use toa_outbox_core::{
     telemetry::log::Escaped,
 };
 
-use super::{dispatcher::Dispatcher, driver::Driver};
+use super::{driver::Driver, outbox_state::OutboxState};
 
 /// The right to [send](Driver::acquire_canary) one message to a paused sink.
 pub(crate) struct Canary<'a> {
-    dispatcher: &'a Dispatcher,
+    outbox: &'a OutboxState,
     driver: &'a Driver,
     id: CanaryId,
     row: String,
@@ -30,7 +30,7 @@ impl<'a> Canary<'a> {
     /// Claims the request `id` for the message of `row` with `label`. Returns `None` if another
     /// source was first, or the request has ended.
     pub(crate) async fn claim(
-        dispatcher: &'a Dispatcher,
+        outbox: &'a OutboxState,
         driver: &'a Driver,
         id: CanaryId,
         row: &RowId,
@@ -40,14 +40,14 @@ impl<'a> Canary<'a> {
         driver.set_canary_request(None);
 
         let message = CanaryMessage {
-            outbox: dispatcher.store.outbox().to_owned(),
+            outbox: outbox.table().to_owned(),
             row: row.to_string(),
             label: label.to_owned(),
         };
-        let registry = &dispatcher.registry.registry;
+        let registry = outbox.registry();
         let is_claimed = registry.claim_canary(driver.name(), &id, &message).await?;
         Ok(is_claimed.then_some(Self {
-            dispatcher,
+            outbox,
             driver,
             id,
             row: message.row,
@@ -65,12 +65,12 @@ impl<'a> Canary<'a> {
         let sink = self.driver.name();
         tracing::info!(
             sink,
-            outbox = self.dispatcher.store.name(),
+            outbox = self.outbox.name(),
             row = %Escaped(&self.row),
             reason = error.as_deref(),
             "canary finished"
         );
-        let registry = &self.dispatcher.registry.registry;
+        let registry = self.outbox.registry();
         registry
             .finish_canary(sink, &self.id, error.as_deref())
             .await

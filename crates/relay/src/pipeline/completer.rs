@@ -169,7 +169,7 @@ impl Completer {
                 1.. = receiver.recv_many(&mut buffer, BATCH_SIZE) => {
                     self.enqueue(&mut batch, buffer.drain(..).flatten());
                 }
-                () = self.in_flight.awaited.notified() => batch.is_awaited = true,
+                () = self.in_flight.write_requested() => batch.is_awaited = true,
                 () = sleep_until_opt(deadline) => {}
                 () = drained.cancelled(), if !is_closing => {}
                 Ok(()) = self.flush_rx.changed() => {}

@@ -12,68 +12,44 @@
 //! sink with key order gets its numbered rows through a *sequencer* instead, which queues them per
 //! key, and can *look up* a key's next rows in the outbox.
 
-mod set;
-
 use std::{
     cell::LazyCell,
-    collections::BTreeSet,
     sync::{Arc, MutexGuard},
     time::Duration,
 };
 
 use futures::{FutureExt, future::select_all};
 use toa_outbox_core::{
-    error::Result,
-    lease::{Lease, Ownership, leased_routes},
-    model::{
-        raw_event::RawEvent,
-        row::{Row, RowRef, now_millis},
-        sink::{IssueScope, Order},
-    },
-    operations::{Operation, Operations},
-    routing::routes::{RouteSet, Routes},
-    store::{Fetched, Malformed, RemainingRoutes, StoreRef},
-    telemetry::{command::CliCommand, log::LogThrottle},
-    util::{
-        clock::{BootInstant, LeaseDeadline},
-        lock::lock,
-    },
+    lease::{Lanes, Lease, Ownership, leased_routes},
+    model::row::Row,
+    routing::routes::RouteSet,
+    store::{Fetched, RemainingRoutes},
+    util::lock::lock,
 };
 
 use super::{
-    completer::route_rows,
-    in_flight::{Attempts, Claims, InFlight, Source},
-    pump_timer::PumpTimer,
+    in_flight::{Attempts, Claims, Source},
+    malformed::MalformedReporter,
+    outbox_state::OutboxState,
     sendable::Sendable,
     sequencer::{
         self, Sequencer,
         keys::{Keys, Offer},
     },
-    stream_progress::StreamProgress,
-    worker::{JobBuilder, SinkHandle, Worker},
+    worker::{JobBuilder, SinkHandle, Worker, routes_to},
 };
-use crate::registry::{
-    RegistrySnapshot,
-    cache::{RegistryCache, omit_window},
-};
-
-pub(crate) use set::Dispatchers;
 
 /// How often to recheck which sinks are available while waiting for capacity.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-pub struct Dispatcher {
-    pub store: StoreRef,
-    pub routes: Arc<Routes>,
-    pub lanes: Ownership,
-    pub(crate) registry: Arc<RegistryCache>,
-    pub in_flight: Arc<InFlight>,
-    /// Either all sinks without a cursor, or all sinks with one (for their retries). Never a mix.
-    pub(crate) sinks: Vec<Arc<SinkHandle>>,
-    pub(crate) interval: Duration,
-    pub timer: Arc<PumpTimer>,
-    pub(crate) progress: Arc<StreamProgress>,
-    pub(crate) log_throttle: std::sync::Mutex<LogThrottle>,
+/// Dispatches to some of an outbox's sinks: either all without a cursor, or all with one (for their
+/// retries). Never a mix.
+pub(crate) struct Dispatcher {
+    outbox: Arc<OutboxState>,
+    sinks: Vec<Arc<SinkHandle>>,
+    /// Limited to the routes of `sinks`.
+    ownership: Ownership,
+    malformed: Arc<MalformedReporter>,
 }
 
 /// A row that a source has yielded, and the right to send it.
@@ -162,106 +138,53 @@ fn is_ready(intakes: &[Intake<'_>], candidate: &Candidate) -> bool {
     has_room
 }
 
-pub(crate) fn routes_to<'a>(sinks: impl IntoIterator<Item = &'a Arc<SinkHandle>>) -> RouteSet {
-    sinks.into_iter().map(|sink| sink.routes).collect()
-}
-
 impl Dispatcher {
-    /// Adds an operation by which `sink` reads the outbox. The outbox's name follows `action`.
-    pub(crate) fn add_read(
-        &self,
-        operations: &Operations,
-        sink: &SinkHandle,
-        action: &str,
-    ) -> Operation {
-        let name = format!("{action} {}", self.store.name());
-        let scope = IssueScope::Outbox(self.store.outbox().to_owned());
-        operations.add_for_sink(name, &sink.worker.name, scope)
+    pub(crate) fn new(outbox: &Arc<OutboxState>, sinks: Vec<Arc<SinkHandle>>) -> Arc<Self> {
+        Arc::new(Self {
+            outbox: outbox.clone(),
+            ownership: outbox.ownership_of(routes_to(&sinks)),
+            malformed: Arc::new(MalformedReporter::new(outbox.store(), &sinks)),
+            sinks,
+        })
     }
 
-    /// Starts delivering a row that this process has just committed, without waiting.
-    ///
-    /// If a sink cannot accept the row now, the pump picks it up at its `pending` time.
-    pub fn publish(&self, row: &Arc<Row>) {
-        let leases = self.leases(row);
-        if !leases.is_empty() && self.in_flight.has_capacity() {
-            let candidate = self.candidate(row.clone(), RemainingRoutes::All, leases);
-            self.dispatch(&[candidate], Source::Commit);
-        }
+    pub(crate) fn outbox(&self) -> &Arc<OutboxState> {
+        &self.outbox
     }
 
-    /// Updates the routes that this instance serves, including those to ordered sinks, from the
-    /// registry. Warns about each sink that it has to leave to other instances.
-    ///
-    /// No new poll or commit sends on a withdrawn route. Rows that were already read are drained in
-    /// the rebalance that moves the route to the remaining members.
-    pub(crate) fn follow(&self, snapshot: &RegistrySnapshot) {
-        let outbox = self.store.outbox();
-        let served = snapshot.served(outbox, &self.routes);
-        let has_changed = self.lanes.serve(served);
-        if !has_changed {
-            return;
-        }
-
-        // No route is served if a newer release has changed the outbox's format.
-        if let Err(error) = snapshot.check_format(outbox) {
-            return tracing::error!(%error, "stopped serving the outbox");
-        }
-        // Nor if it belongs to another database, which the maintainer reports.
-        if self.check_origin(snapshot).is_err() {
-            return;
-        }
-
-        // Otherwise, a discovered route is withheld because another instance has declared its sink
-        // for this outbox, or because the service now relays the outbox itself.
-        let withheld = self.routes.ids(RouteSet::all().difference(served));
-        let withheld: BTreeSet<&str> = withheld.iter().map(|route| &*route.sink).collect();
-        let records = snapshot.records(outbox);
-        for record in records
-            .iter()
-            .filter(|record| withheld.contains(&*record.sink))
-        {
-            let sink = &record.sink;
-            let remove = CliCommand::new("sinks remove")
-                .arg(sink)
-                .option("--outbox", snapshot.names([]).get(outbox).selector());
-            tracing::warn!(
-                outbox = self.store.name(),
-                sink,
-                "leaving the sink to the instances that declare this outbox; if they are retired, \
-                 run `{remove}`"
-            );
-        }
+    pub(crate) fn sinks(&self) -> &[Arc<SinkHandle>] {
+        &self.sinks
     }
 
-    /// Fails if this instance must not send the rows, because they may belong to another database.
-    pub(crate) fn check_origin(&self, snapshot: &RegistrySnapshot) -> Result<()> {
-        snapshot.check_origin(self.store.outbox(), self.routes.component())
+    /// Returns a live view of the lanes that this instance owns for the dispatcher's sinks.
+    pub(crate) fn ownership(&self) -> &Ownership {
+        &self.ownership
     }
 
-    /// Returns the leases for a row that this process wrote. One covers every served route until
-    /// one interval before `pending`. After that, the lane's leases apply.
-    fn leases(&self, row: &Row) -> Vec<Lease> {
-        let remaining =
-            i128::from(row.pending) - i128::from(now_millis()) - self.interval.as_millis() as i128;
-        match u64::try_from(remaining) {
-            Ok(remaining @ 1..) => vec![Lease {
-                routes: self.lanes.served(),
-                deadline: LeaseDeadline::At(BootInstant::now() + Duration::from_millis(remaining)),
-                by_writer: true,
-            }],
-            _ => self.lanes.lanes().leases(row.lane),
-        }
+    /// Returns the lanes that this instance owns now for the dispatcher's sinks.
+    pub(crate) fn lanes(&self) -> Lanes {
+        self.ownership.lanes()
     }
 
+    pub(crate) fn malformed_reporter(&self) -> &Arc<MalformedReporter> {
+        &self.malformed
+    }
+
+    pub(crate) fn has_key_order(&self) -> bool {
+        self.sequencers().next().is_some()
+    }
+
+    /// Pairs `row` with its `leases`, and selects the leased routes that are due.
     pub(crate) fn candidate(
         &self,
         row: Arc<Row>,
         remaining: RemainingRoutes,
         leases: Vec<Lease>,
     ) -> Candidate {
-        let now = LazyCell::new(|| self.registry.now());
-        let due = self.outstanding(&row, &remaining, |order, due_at| order.is_due(due_at, *now));
+        let now = LazyCell::new(|| self.outbox.now());
+        let due = self
+            .outbox
+            .outstanding(&row, &remaining, |order, due_at| order.is_due(due_at, *now));
         Candidate {
             attempts: due.restrict(leased_routes(&leases)),
             row,
@@ -270,35 +193,9 @@ impl Dispatcher {
         }
     }
 
-    /// Returns the next attempt of each outstanding route that this process serves.
-    ///
-    /// `filter` selects among the row's explicit deliveries by their sink's ordering mode and
-    /// their `nextAttemptAt`.
-    pub(crate) fn outstanding(
-        &self,
-        row: &Row,
-        remaining: &RemainingRoutes,
-        filter: impl Fn(Order, Option<i64>) -> bool,
-    ) -> Attempts {
-        let RemainingRoutes::Only(deliveries) = remaining else {
-            let matching = self.routes.candidates(&row.event);
-            return Attempts::first(routes_to(&self.sinks).intersection(matching));
-        };
-
-        let mut attempts = Attempts::default();
-        for delivery in deliveries {
-            if let Some(route) = self.routes.index_of(&delivery.route)
-                && filter(self.routes.list[route].order, delivery.next_attempt_at)
-            {
-                attempts.add_stored(route, delivery);
-            }
-        }
-        attempts
-    }
-
     /// Makes the pumps and the key-ordered sinks read the rows again that they have read ahead.
     pub(crate) fn forget_reads(&self) {
-        self.in_flight.expire_reads();
+        self.outbox.in_flight().expire_reads();
         for sequencer in self.sequencers() {
             lock(&sequencer.keys).forget_rows();
             sequencer.offered.notify_one();
@@ -337,13 +234,13 @@ impl Dispatcher {
         };
         // A row without a sequence number has no order, so it goes through the worker.
         let Some(sequence) = &row.sequence else {
-            sequencer.observe_unnumbered(row, &self.routes.entity_fields);
+            sequencer.observe_unnumbered(row, &self.outbox.routes().entity_fields);
             return RouteSet::default();
         };
 
         if keys.has_capacity() {
             // In key order, only the owner of the lane may send a row, even if we wrote it.
-            let owned = lease.by_writer.then(|| self.lanes.lanes().leases(row.lane));
+            let owned = lease.by_writer.then(|| self.lanes().leases(row.lane));
             let leases = owned.as_ref().unwrap_or(&candidate.leases);
             let lease = leases.iter().find(|lease| lease.routes.intersects(routes));
 
@@ -351,7 +248,15 @@ impl Dispatcher {
             // decides whether a retry is due, and a row that has failed is left to a lookup anyway.
             let loaded = lease.and_then(|lease| {
                 let remaining = &candidate.remaining;
-                sequencer::load(row, remaining, sequence.number, lease, &self.routes, 0).ok()
+                sequencer::load(
+                    row,
+                    remaining,
+                    sequence.number,
+                    lease,
+                    self.outbox.routes(),
+                    0,
+                )
+                .ok()
             });
 
             let to_ref = || row.to_ref();
@@ -391,7 +296,7 @@ impl Dispatcher {
                 job: JobBuilder::new(sink, is_fresh),
             })
             .collect();
-        let mut claims = self.in_flight.lock();
+        let mut claims = self.outbox.in_flight().lock();
 
         let mut count = 0;
         for candidate in candidates {
@@ -466,7 +371,7 @@ impl Dispatcher {
     /// all are slow. Returns `false` if no sink is available. Cancel safe.
     pub(crate) async fn wait_capacity(&self, candidate: &Candidate) -> bool {
         // First wait until the completer has few enough outcomes left to write.
-        self.in_flight.wait_capacity().await;
+        self.outbox.in_flight().wait_capacity().await;
 
         // A sink that takes the row in key order needs room in its sequencer instead of a permit.
         let mut routes = leased_routes(&candidate.leases);
@@ -512,7 +417,7 @@ impl Dispatcher {
     /// Returns `true` if a worker has capacity for a streamed row. Waits only briefly, because the
     /// change listener also serves other outboxes. Cancel safe.
     pub(crate) async fn has_capacity_soon(&self, routes: RouteSet) -> bool {
-        self.in_flight.has_capacity() && self.any_permit_soon(routes, true).await
+        self.outbox.in_flight().has_capacity() && self.any_permit_soon(routes, true).await
     }
 
     /// Returns `true` if any available worker has a free permit. Waits briefly for each of them, so
@@ -527,6 +432,11 @@ impl Dispatcher {
         has_permit
     }
 
+    /// Returns `true` if a sink that one of `routes` leads to is available.
+    pub(crate) fn has_available_sink(&self, routes: RouteSet) -> bool {
+        self.available_workers(routes).next().is_some()
+    }
+
     fn available_workers(&self, routes: RouteSet) -> impl Iterator<Item = &Worker> + Send {
         self.sinks_for(routes)
             .map(|sink| &*sink.worker)
@@ -539,84 +449,16 @@ impl Dispatcher {
             .filter(move |sink| sink.routes.intersects(routes))
     }
 
-    /// Returns the labels of `routes`.
-    pub(crate) fn labels(&self, routes: RouteSet) -> Vec<&str> {
-        routes
-            .iter()
-            .filter_map(|index| self.routes.list.get(index))
-            .map(|route| &*route.id.label)
-            .collect()
-    }
-
     fn sequencers(&self) -> impl Iterator<Item = &Arc<Sequencer>> {
         self.sinks.iter().filter_map(|sink| sink.sequencer.as_ref())
-    }
-
-    /// Routes scheduled rows that are due, so that the pumps of their sinks find them. If the
-    /// server refuses the update for a stale snapshot, the next poll lists them again.
-    ///
-    /// A scheduled row is never sent before this update, which waits for a transaction that has
-    /// cancelled it.
-    pub(crate) async fn route_scheduled(&self, rows: &[RowRef]) -> Result<()> {
-        if rows.is_empty() {
-            return Ok(());
-        }
-
-        let outbox = self.store.outbox();
-        self.registry.sync_routes(outbox).await?;
-        let snapshot = self.registry.fresh_snapshot().await?;
-        let registry = snapshot.registered_routes(outbox, &self.routes);
-
-        // Without a route, the update would mark the rows as published.
-        if !registry.routes.is_empty() {
-            route_rows(&self.store, rows, &registry).await?;
-            self.timer.wake();
-        }
-        Ok(())
     }
 
     /// Returns the row and its remaining routes, or reports it as malformed. Ignores a row of Toa,
     /// which cannot record a result, and which the health report covers.
     pub(crate) fn accept(&self, fetched: Fetched) -> Option<(Arc<Row>, RemainingRoutes)> {
         fetched
-            .inspect_err(|malformed| self.report_malformed(malformed))
+            .inspect_err(|malformed| self.malformed.report(malformed))
             .ok()
             .filter(|(row, _)| !row.is_toa_managed)
-    }
-
-    pub(crate) fn report_malformed(&self, malformed: &Malformed) {
-        for sink in &self.sinks {
-            sink.metrics.malformed.increment(1);
-        }
-
-        lock(&self.log_throttle).log(&malformed.id, |count| {
-            tracing::error!(
-                outbox = self.store.name(),
-                count,
-                "{malformed}; fix or delete the row, it delays only rows that are ordered behind it"
-            );
-        });
-    }
-
-    /// Returns `true` if a sink of this process can accept `event` right after its commit.
-    ///
-    /// Otherwise the row should be due immediately, so that the pump does not wait for the gap.
-    pub fn can_deliver(&self, event: &RawEvent) -> bool {
-        let routes = self
-            .routes
-            .candidates(event)
-            .intersection(self.lanes.served());
-        self.available_workers(routes).next().is_some()
-    }
-
-    /// Returns `false` if this outbox is known to have no sink, not even an abandoned one, so that
-    /// a new row would stay unpublished forever.
-    pub fn has_consumers(&self) -> bool {
-        if !self.routes.list.is_empty() {
-            return true;
-        }
-
-        let snapshot = self.registry.snapshot();
-        snapshot.needs_rows(self.store.outbox()) || snapshot.age() >= omit_window(self.interval)
     }
 }

@@ -98,12 +98,11 @@ impl Attempts {
     }
 }
 
-pub struct InFlight {
+pub(crate) struct InFlight {
     state: Mutex<State>,
     capacity: usize,
     changed: Notify,
-    /// Makes the completer write the outcomes that it has, without lingering.
-    pub(crate) awaited: Notify,
+    write_requested: Notify,
 }
 
 #[derive(Default)]
@@ -190,13 +189,23 @@ impl InFlight {
             state: Mutex::default(),
             capacity,
             changed: Notify::new(),
-            awaited: Notify::new(),
+            write_requested: Notify::new(),
         })
+    }
+
+    /// Makes the completer write the outcomes that it has, without lingering.
+    pub(crate) fn request_write(&self) {
+        self.write_requested.notify_one();
+    }
+
+    /// Waits for a call of [`request_write`](Self::request_write). Cancel safe.
+    pub(super) async fn write_requested(&self) {
+        self.write_requested.notified().await;
     }
 
     /// Blocks claims on a row while its transaction is open. Returns `None` if the row is already
     /// tracked.
-    pub fn hold(self: &Arc<Self>, row: &Row) -> Option<HoldGuard> {
+    pub(crate) fn hold(self: &Arc<Self>, row: &Row) -> Option<HoldGuard> {
         let id = row.to_ref();
         let mut state = lock(&self.state);
         if state.rows.contains_key(&id) {

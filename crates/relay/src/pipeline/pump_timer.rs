@@ -1,6 +1,6 @@
 //! Tells the pumps of an outbox when to poll, and its other tasks when it is idle.
 
-use std::{mem, sync::Mutex, time::Duration};
+use std::{mem, time::Duration};
 
 use tokio::{
     sync::{Notify, watch},
@@ -15,17 +15,23 @@ const MIN_DELAY_PER_OUTBOX: Duration = Duration::from_millis(10);
 
 /// Wakes an outbox's pumps before their next interval.
 #[derive(Default)]
-pub struct PumpTimer {
-    pub(crate) wakeups: watch::Sender<()>,
+pub(crate) struct PumpTimer {
+    wakeups: watch::Sender<()>,
+    scheduled: watch::Sender<Option<Instant>>,
+    polling: watch::Sender<Option<PollRange>>,
+    new_rows: Notify,
+    activity: watch::Sender<Activity>,
+}
+
+/// One pump's subscription to a [`PumpTimer`].
+pub(crate) struct TimerSignals {
+    /// Changes with each immediate wakeup.
+    pub(crate) wakeups: watch::Receiver<()>,
     /// The earliest scheduled wakeup.
-    pub(crate) scheduled: watch::Sender<Option<Instant>>,
-    /// Enables the fast polls of the pump for new rows.
-    pub(crate) polling: watch::Sender<Option<PollRange>>,
-    /// Brings the next fast poll forward, if they are enabled.
-    pub new_rows: Notify,
-    pub(crate) activity: watch::Sender<Activity>,
-    /// The lanes whose inserts into this outbox the latest change stream reports.
-    pub(crate) streamed_lanes: Mutex<Vec<u8>>,
+    pub(crate) scheduled: watch::Receiver<Option<Instant>>,
+    /// `Some` while fast polls are enabled.
+    pub(crate) polling: watch::Receiver<Option<PollRange>>,
+    pub(crate) activity: watch::Receiver<Activity>,
 }
 
 /// Whether an outbox needs its periodic polls and upkeep.
@@ -46,14 +52,54 @@ impl Activity {
 }
 
 impl PumpTimer {
+    pub(crate) fn subscribe(&self) -> TimerSignals {
+        TimerSignals {
+            wakeups: self.wakeups.subscribe(),
+            scheduled: self.scheduled.subscribe(),
+            polling: self.polling.subscribe(),
+            activity: self.activity.subscribe(),
+        }
+    }
+
+    /// Returns the bounds of the delay between fast polls, or `None` while they are disabled.
+    pub(crate) fn polling(&self) -> Option<PollRange> {
+        *self.polling.borrow()
+    }
+
+    /// Enables or disables the fast polls of the pump for new rows.
+    pub(super) fn set_polling(&self, range: Option<PollRange>) {
+        self.polling.send_replace(range);
+    }
+
+    /// Brings the next fast poll forward, if they are enabled.
+    pub(super) fn notify_new_rows(&self) {
+        self.new_rows.notify_one();
+    }
+
+    /// Waits for a call of [`notify_new_rows`](Self::notify_new_rows). Cancel safe.
+    pub(crate) async fn wait_new_rows(&self) {
+        self.new_rows.notified().await;
+    }
+
+    pub(super) fn activity(&self) -> Activity {
+        *self.activity.borrow()
+    }
+
+    /// Waits until the activity is no longer `previous`.
+    pub(super) async fn wait_activity_change(&self, previous: Activity) {
+        let mut receiver = self.activity.subscribe();
+        // Fails only without a sender, which `self` is.
+        let _ = receiver.wait_for(|activity| *activity != previous).await;
+    }
+
     /// Wakes every pump now. Calls coalesce.
-    pub fn wake(&self) {
+    pub(super) fn wake(&self) {
         self.wakeups.send_replace(());
         self.mark_awake();
     }
 
     /// Resumes the periodic polls and upkeep.
-    pub(crate) fn mark_awake(&self) {
+    pub(super) fn mark_awake(&self) {
         self.activity
             .send_if_modified(|activity| mem::take(activity).is_idle());
     }
@@ -73,14 +119,14 @@ impl PumpTimer {
     }
 
     /// Waits until the outbox is not idle.
-    pub(crate) async fn wait_awake(&self) {
+    pub(super) async fn wait_awake(&self) {
         let mut receiver = self.activity.subscribe();
         // Fails only without a sender, which `self` is.
         let _ = receiver.wait_for(|activity| !activity.is_idle()).await;
     }
 
     /// Wakes every pump after `delay`, unless an earlier wakeup is already scheduled.
-    pub(crate) fn wake_after(&self, delay: Duration) {
+    pub(super) fn wake_after(&self, delay: Duration) {
         let now = Instant::now();
         let wake_at = now + delay + CLOCK_MARGIN;
 

@@ -11,7 +11,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use crate::pipeline::dispatcher::Dispatchers;
+use crate::pipeline::outboxes::Outboxes;
 
 /// Time allowed for leaving the group, even if the shutdown timeout has already elapsed.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -51,7 +51,7 @@ pub(super) struct Supervisor {
     pub(super) crashed: CancellationToken,
     /// Cancelled once all outcomes are written or the shutdown has timed out.
     pub(super) leave: CancellationToken,
-    pub(super) dispatchers: Dispatchers,
+    pub(super) outboxes: Outboxes,
     pub(super) shutdown_timeout: Duration,
 }
 
@@ -77,7 +77,7 @@ impl Supervisor {
         let report = self.count_unfinished();
         if !is_drained {
             // Abort the sends, so that none goes out after shutdown has returned.
-            for worker in self.dispatchers.workers.iter() {
+            for worker in self.outboxes.workers().iter() {
                 worker.driver.abort();
             }
             self.delivery_tasks.shutdown().await;
@@ -96,8 +96,8 @@ impl Supervisor {
 
     fn count_unfinished(&self) -> ShutdownReport {
         let mut report = ShutdownReport::default();
-        for dispatcher in self.dispatchers.list() {
-            let counts = dispatcher.in_flight.counts();
+        for outbox in self.outboxes.list() {
+            let counts = outbox.in_flight().counts();
             report.in_flight += counts.sending;
             report.unwritten += counts.unwritten;
         }
@@ -191,7 +191,7 @@ mod tests {
             drained: CancellationToken::new(),
             crashed: crashed.clone(),
             leave: CancellationToken::new(),
-            dispatchers: Dispatchers::default(),
+            outboxes: Outboxes::default(),
             shutdown_timeout: Duration::from_secs(60),
         };
 

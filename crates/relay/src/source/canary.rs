@@ -23,6 +23,7 @@ use crate::pipeline::{
     completion::Completion,
     dispatcher::Dispatcher,
     driver::{BatchResult, LEASE_EXPIRED},
+    outbox_state::OutboxState,
     sendable::Sendable,
     worker::{RenderedRow, SinkHandle},
 };
@@ -33,6 +34,7 @@ const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The task for one sink and outbox.
 pub(crate) struct CanarySource {
+    outbox: Arc<OutboxState>,
     dispatcher: Arc<Dispatcher>,
     sink: Arc<SinkHandle>,
     operation: Operation,
@@ -74,8 +76,10 @@ impl CanarySource {
         sink: &Arc<SinkHandle>,
         operations: &Operations,
     ) -> Self {
-        let name = format!("sending a canary from {}", dispatcher.store.name());
+        let outbox = dispatcher.outbox();
+        let name = format!("sending a canary from {}", outbox.name());
         Self {
+            outbox: outbox.clone(),
             dispatcher: dispatcher.clone(),
             sink: sink.clone(),
             operation: operations.add_for_sink(name, &sink.worker.name, IssueScope::Auxiliary),
@@ -117,13 +121,13 @@ impl CanarySource {
         } = candidate;
         let driver = &self.sink.worker.driver;
         let label = self.label(&row.row, routes);
-        let Some(canary) = Canary::claim(&self.dispatcher, driver, id, &row.row.id, label).await?
+        let Some(canary) = Canary::claim(&self.outbox, driver, id, &row.row.id, label).await?
         else {
             return Ok(());
         };
 
         // Makes a rebalance wait until the outcome is recorded.
-        let guard = self.dispatcher.in_flight.track_ordered(self.sink.routes, 1);
+        let guard = self.outbox.in_flight().track_ordered(self.sink.routes, 1);
         // The row's other messages stay outstanding.
         row.attempts = row.attempts.restrict(routes);
         let mut completion = row.completion(None);
@@ -143,7 +147,7 @@ impl CanarySource {
     }
 
     fn label<'a>(&'a self, row: &'a Row, routes: RouteSet) -> &'a str {
-        let of_route = || self.dispatcher.labels(routes).pop();
+        let of_route = || self.outbox.labels(routes).pop();
         row.event.name().or_else(of_route).unwrap_or_default()
     }
 

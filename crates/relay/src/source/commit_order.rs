@@ -46,7 +46,9 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    pipeline::{dispatcher::Dispatcher, driver::Driver, worker::SinkHandle},
+    pipeline::{
+        driver::Driver, malformed::MalformedReporter, outbox_state::OutboxState, worker::SinkHandle,
+    },
     registry::cursors::{Cursor, SinkCursor, Start},
 };
 use delivery::DeliveryLoop;
@@ -57,7 +59,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Delivery from one outbox to one ordered sink.
 #[derive(Clone)]
 pub(crate) struct CommitOrderDelivery {
-    dispatcher: Arc<Dispatcher>,
+    outbox: Arc<OutboxState>,
+    malformed: Arc<MalformedReporter>,
     sink: Arc<SinkHandle>,
     order: OrderOptions,
     cursors: SinkCursor,
@@ -93,31 +96,30 @@ impl From<FeedError> for StopReason {
 
 impl CommitOrderDelivery {
     pub(crate) fn new(
-        dispatcher: &Arc<Dispatcher>,
+        outbox: &Arc<OutboxState>,
+        malformed: &Arc<MalformedReporter>,
         sink: &Arc<SinkHandle>,
         operations: &Operations,
     ) -> Option<Self> {
         Some(Self {
-            dispatcher: dispatcher.clone(),
+            outbox: outbox.clone(),
+            malformed: malformed.clone(),
             sink: sink.clone(),
             order: sink.worker.options.cursor()?,
-            cursors: dispatcher
-                .registry
-                .registry
-                .cursor(&dispatcher.store, &sink.worker.name),
+            cursors: outbox.registry().cursor(outbox.store(), &sink.worker.name),
             saves: operations.add_for_sink(
                 format!("saving the cursor of sink {}", sink.worker.name),
                 &sink.worker.name,
-                IssueScope::Results(dispatcher.store.outbox().to_owned()),
+                IssueScope::Results(outbox.table().to_owned()),
             ),
-            operation: dispatcher.add_read(operations, sink, "following"),
+            operation: outbox.add_read(operations, sink, "following"),
         })
     }
 
     /// Delivers whenever this instance owns the sink's cursor, until `stop` is cancelled. After a
     /// failure, resumes from the saved cursor.
     pub(crate) async fn run(self, stop: CancellationToken) {
-        let mut lanes = self.dispatcher.lanes.restrict(self.sink.routes);
+        let mut lanes = self.outbox.ownership_of(self.sink.routes);
         let mut log_throttle = LogThrottle::default();
 
         // The snapshot marks the existing rows as outstanding for this sink. Every instance runs
@@ -157,9 +159,10 @@ impl CommitOrderDelivery {
 
     /// Completes the snapshot phase. A sink that starts now gets only rows that are outstanding.
     async fn snapshot(&self) -> Result<(), StopReason> {
-        let registry = &self.dispatcher.registry;
-        let outbox = self.dispatcher.store.outbox();
-        let served = registry.snapshot().served(outbox, self.routes());
+        let served = self
+            .outbox
+            .snapshot()
+            .served(self.outbox.table(), self.routes());
         if !served.intersects(self.sink.routes) {
             // The cursor belongs to a declaration, whose routes may differ from ours.
             Err(StopReason::Cancelled)
@@ -184,7 +187,7 @@ impl CommitOrderDelivery {
     }
 
     fn routes(&self) -> &Routes {
-        &self.dispatcher.routes
+        &self.outbox.routes()
     }
 
     /// Returns this instance's routes to the sink.
@@ -194,10 +197,10 @@ impl CommitOrderDelivery {
 
     /// Returns the sink's registered routes that this instance does not have.
     fn remote_routes(&self) -> Vec<RouteId> {
-        let snapshot = self.dispatcher.registry.snapshot();
+        let snapshot = self.outbox.snapshot();
         let routes = self.routes();
         snapshot
-            .registered_routes(self.dispatcher.store.outbox(), routes)
+            .registered_routes(self.outbox.table(), routes)
             .routes
             .into_iter()
             .map(|entry| entry.route)
@@ -221,7 +224,7 @@ impl CommitOrderDelivery {
 
         log_throttle.log_similar(&message, |count| {
             tracing::warn!(
-                outbox = self.dispatcher.store.name(),
+                outbox = self.outbox.name(),
                 sink = self.driver().name(),
                 count,
                 error = message,
@@ -271,7 +274,7 @@ impl Owner<'_> {
         loop {
             if let Some(cursor) = self.stream.cursors.acquire().await? {
                 tracing::info!(
-                    outbox = self.stream.dispatcher.store.name(),
+                    outbox = self.stream.outbox.name(),
                     sink = self.stream.driver().name(),
                     phase = ?cursor.phase,
                     "acquired the cursor of an ordered sink"

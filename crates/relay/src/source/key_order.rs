@@ -35,7 +35,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::pipeline::{
     completion::{Ack, Chain, Completion, Written},
-    dispatcher::Dispatcher,
+    malformed::MalformedReporter,
+    outbox_state::OutboxState,
     sendable::Sendable,
     sequencer::{
         Sequencer,
@@ -60,7 +61,8 @@ const SCAN_PAUSE_FACTOR: u32 = 10;
 pub(crate) struct KeyOrderDelivery {
     sink: Arc<SinkHandle>,
     sequencer: Arc<Sequencer>,
-    dispatcher: Arc<Dispatcher>,
+    outbox: Arc<OutboxState>,
+    malformed: Arc<MalformedReporter>,
     lanes: Ownership,
     lookups: Operation,
     scans: Operation,
@@ -86,17 +88,19 @@ impl PartialEq for LeaseGroup {
 impl KeyOrderDelivery {
     /// Returns `None` unless `sink` has key order.
     pub(crate) fn new(
-        dispatcher: &Arc<Dispatcher>,
+        outbox: &Arc<OutboxState>,
+        malformed: &Arc<MalformedReporter>,
         sink: &Arc<SinkHandle>,
         operations: &Operations,
     ) -> Option<Self> {
         Some(Self {
             sequencer: sink.sequencer.clone()?,
-            lanes: dispatcher.lanes.restrict(sink.routes),
+            lanes: outbox.ownership_of(sink.routes),
             sink: sink.clone(),
-            dispatcher: dispatcher.clone(),
-            lookups: dispatcher.add_read(operations, sink, "looking up keys in"),
-            scans: dispatcher.add_read(operations, sink, "scanning for waiting keys in"),
+            outbox: outbox.clone(),
+            malformed: malformed.clone(),
+            lookups: outbox.add_read(operations, sink, "looking up keys in"),
+            scans: outbox.add_read(operations, sink, "scanning for waiting keys in"),
         })
     }
 
@@ -110,7 +114,7 @@ impl KeyOrderDelivery {
             () = self.scan_periodically() => {}
         }
 
-        self.dispatcher.in_flight.awaited.notify_one();
+        self.outbox.in_flight().request_write();
         while sending.next().await.is_some() {}
     }
 
@@ -142,7 +146,7 @@ impl KeyOrderDelivery {
                     parking.push(self.park(&lanes, parked));
                 }
                 if mem::take(&mut keys.awaits_results) {
-                    self.dispatcher.in_flight.awaited.notify_one();
+                    self.outbox.in_flight().request_write();
                 }
 
                 // Wake the tasks that wait for room in `keys`, which the steps above may have made.
@@ -233,7 +237,7 @@ impl KeyOrderDelivery {
         let (mut ack, written) = Ack::new(len);
         let accepted = ack.follow(chain);
         // Makes a rebalance wait for the run. The worker checks the lease again.
-        let in_flight = &self.dispatcher.in_flight;
+        let in_flight = self.outbox.in_flight();
         let guard = in_flight.track_ordered(self.sink.routes, len);
 
         let run = async move {
@@ -297,7 +301,9 @@ impl KeyOrderDelivery {
             let run = || async {
                 // A sink runs one lookup at a time across its outboxes, which bounds the memory.
                 let _turn = worker.limit.lock_lookup().await;
-                lookup.run(&self.dispatcher, &worker.name).await
+                lookup
+                    .run(&self.outbox, &self.malformed, &worker.name)
+                    .await
             };
             let (found, is_truncated) = self.lookups.retry(run).await;
 
@@ -335,7 +341,7 @@ impl KeyOrderDelivery {
     /// Scans whenever lanes are assigned, and periodically because a former owner can park late.
     async fn scan_periodically(&self) {
         let mut lanes = self.lanes.clone();
-        let interval = self.dispatcher.interval;
+        let interval = self.outbox.interval();
         loop {
             lanes.mark_unchanged();
             let scan = async {
@@ -370,7 +376,7 @@ impl KeyOrderDelivery {
         lock(&sequencer.keys).recheck();
         sequencer.offered.notify_one();
 
-        let labels = self.dispatcher.labels(lanes.routes_for(&owned));
+        let labels = self.outbox.labels(lanes.routes_for(&owned));
 
         let mut after = Arc::from("");
         let mut busy = Duration::ZERO;
@@ -379,8 +385,8 @@ impl KeyOrderDelivery {
             sequencer.wait_until(Keys::has_capacity).await;
             let started = Instant::now();
             let page = self
-                .dispatcher
-                .store
+                .outbox
+                .store()
                 .scan_keys(&self.sink.worker.name, &labels, &after)
                 .await?;
             busy += started.elapsed();

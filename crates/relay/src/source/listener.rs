@@ -26,7 +26,6 @@ use toa_outbox_core::{
         change_stream::{ChangeSource, InsertEvent, POLL_INTERVAL, has_passed},
     },
     telemetry::metrics::{self, Counter},
-    util::lock::lock,
 };
 use tokio::{
     sync::{Notify, watch},
@@ -34,9 +33,7 @@ use tokio::{
 };
 
 use crate::pipeline::{
-    dispatcher::{Dispatcher, Dispatchers},
-    in_flight::Source,
-    pump_timer::PollRange,
+    dispatcher::Dispatcher, in_flight::Source, outboxes::Outboxes, pump_timer::PollRange,
     stream_progress::LAG_THRESHOLD,
 };
 
@@ -49,7 +46,7 @@ const FENCE_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(crate) struct ChangeListener {
     pub(crate) source: Arc<dyn ChangeSource>,
-    pub(crate) dispatchers: Dispatchers,
+    pub(crate) outboxes: Outboxes,
     /// Changes whenever lanes are assigned or revoked.
     pub(crate) assigned: watch::Receiver<()>,
     /// Notified of inserts into an outbox that is not attached.
@@ -85,8 +82,8 @@ impl ChangeListener {
         let reopen_at = Instant::now() + REOPEN_INTERVAL;
         // Make the in-flight sets remember delivered rows, until `guard` is dropped. This comes
         // before opening the stream, which may yield any row written from then on.
-        self.dispatchers.set_listening(true);
-        let guard = ListenGuard(self.dispatchers.clone());
+        self.outboxes.open_listener();
+        let guard = ListenGuard(self.outboxes.clone());
         let result = self.listen(&lanes).await;
         drop(guard);
 
@@ -95,7 +92,7 @@ impl ChangeListener {
             Ok(None) => {}
             // The server does not permit the stream, so enable fast polls until the next try.
             Ok(Some(refusal)) => {
-                self.dispatchers.set_polling(Some(PollRange {
+                self.outboxes.set_polling(Some(PollRange {
                     min: POLL_INTERVAL,
                     max: POLL_INTERVAL,
                 }));
@@ -113,27 +110,28 @@ impl ChangeListener {
     /// Returns the lanes that this instance owns in any outbox, in ascending order.
     fn lanes(&self) -> Vec<u8> {
         let lanes: BTreeSet<u8> = self
-            .dispatchers
-            .list()
+            .outboxes
+            .dispatchers()
             .into_iter()
-            .flat_map(|dispatcher| dispatcher.lanes.lanes().list())
+            .flat_map(|dispatcher| dispatcher.lanes().list())
             .collect();
         lanes.into_iter().collect()
     }
 
     /// Returns the attached outboxes by name, with the leases that are held now.
-    fn outboxes(&self) -> HashMap<String, WatchedOutbox> {
-        self.dispatchers
-            .list()
+    fn watched_outboxes(&self) -> HashMap<String, WatchedOutbox> {
+        self.outboxes
+            .dispatchers()
             .into_iter()
             .map(|dispatcher| {
-                let name = dispatcher.store.outbox().to_owned();
-                let outbox = WatchedOutbox {
-                    lanes: dispatcher.lanes.lanes(),
-                    streamed: metrics::streamed_counter(dispatcher.routes.component()),
+                let outbox = dispatcher.outbox();
+                let name = outbox.table().to_owned();
+                let watched = WatchedOutbox {
+                    lanes: dispatcher.lanes(),
+                    streamed: metrics::streamed_counter(outbox.routes().component()),
                     dispatcher,
                 };
-                (name, outbox)
+                (name, watched)
             })
             .collect()
     }
@@ -142,12 +140,12 @@ impl ChangeListener {
     /// (`Ok(None)`) or the stream fails (`Err`). Returns `Ok(Some(error))` if the server is
     /// reachable but refuses to open the stream.
     async fn listen(&mut self, lanes: &[u8]) -> Result<Option<Error>> {
-        let outboxes = self.outboxes();
+        let by_table = self.watched_outboxes();
 
         let watched = if self.all_outboxes {
             OutboxSet::All
         } else {
-            OutboxSet::Only(outboxes.keys().cloned().collect())
+            OutboxSet::Only(by_table.keys().cloned().collect())
         };
         let mut stream = match self.source.open(&watched, lanes).await {
             Err(error) if !error.is_outage() => return Ok(Some(error)),
@@ -155,20 +153,20 @@ impl ChangeListener {
         };
 
         // The stream replaces the fast polls that an earlier refusal has enabled.
-        self.dispatchers.set_polling(None);
+        self.outboxes.set_polling(None);
         tracing::debug!(lanes = lanes.len(), "change stream opened");
-        for outbox in outboxes.values() {
-            *lock(&outbox.dispatcher.timer.streamed_lanes) = lanes.to_vec();
+        for WatchedOutbox { dispatcher, .. } in by_table.values() {
+            dispatcher.outbox().set_streamed_lanes(lanes);
         }
         // The pumps find the rows committed before the stream opened.
-        self.dispatchers.progress.mark_caught_up();
-        self.wake_pumps();
+        self.outboxes.progress().mark_caught_up();
+        self.outboxes.wake_pumps();
 
         let mut fences = FenceTracker::default();
         let mut is_first = true;
         loop {
             // Set a new fence if there is none, and delivered rows are waiting to be evicted.
-            fences.refresh(&*self.source, &self.dispatchers).await?;
+            fences.refresh(&*self.source, &self.outboxes).await?;
 
             let started = Instant::now();
             let event = tokio::select! {
@@ -190,21 +188,21 @@ impl ChangeListener {
             if fences.active.is_some()
                 && fences.clear_if_passed(event.as_deref(), stream.cluster_time())
             {
-                for dispatcher in self.dispatchers.list() {
-                    dispatcher.in_flight.clear_fence();
+                for outbox in self.outboxes.list() {
+                    outbox.in_flight().clear_fence();
                 }
             }
 
             if let Some(inserted) = event.as_deref()
                 && let Some(name) = inserted.outbox()
             {
-                match outboxes.get(name) {
+                match by_table.get(name) {
                     Some(outbox) => outbox.dispatch(inserted).await,
                     // This instance does not serve the outbox yet, so have it discovered.
                     None => self.discovery.notify_one(),
                 }
-                self.dispatchers
-                    .progress
+                self.outboxes
+                    .progress()
                     .record_time(name, started.elapsed());
             }
         }
@@ -215,26 +213,19 @@ impl ChangeListener {
     fn record_progress(&self, event: Option<&dyn InsertEvent>) {
         let commit_time = event.and_then(InsertEvent::cluster_time);
         if commit_time.is_some() {
-            self.dispatchers.progress.set_position(commit_time);
-        } else if self.dispatchers.progress.mark_caught_up() {
-            self.wake_pumps();
-        }
-    }
-
-    fn wake_pumps(&self) {
-        for dispatcher in self.dispatchers.list() {
-            dispatcher.timer.wake();
+            self.outboxes.progress().set_position(commit_time);
+        } else if self.outboxes.progress().mark_caught_up() {
+            self.outboxes.wake_pumps();
         }
     }
 }
 
 /// Stops tracking rows for the listener on drop, including when the task is cancelled.
-struct ListenGuard(Dispatchers);
+struct ListenGuard(Outboxes);
 
 impl Drop for ListenGuard {
     fn drop(&mut self) {
-        self.0.set_listening(false);
-        self.0.progress.set_position(None);
+        self.0.close_listener();
     }
 }
 
@@ -250,9 +241,10 @@ impl WatchedOutbox {
     /// Dispatches a row if it is due and in an owned lane. Otherwise leaves it to the pump.
     async fn dispatch(&self, inserted: &dyn InsertEvent) {
         let dispatcher = &self.dispatcher;
-        dispatcher.timer.mark_awake();
+        let outbox = dispatcher.outbox();
+        outbox.mark_awake();
 
-        let fetched = inserted.row(&*dispatcher.store);
+        let fetched = inserted.row(outbox.store().as_ref());
         // `accept` reports and drops a malformed row, and ignores one that Toa manages.
         let Some((row, remaining)) = fetched.and_then(|fetched| dispatcher.accept(fetched)) else {
             return;
@@ -266,12 +258,12 @@ impl WatchedOutbox {
         // Leave two kinds of rows to the pump, and wake it when they are due. One is a row whose
         // `pending` time is still ahead, if only by clock skew. The other is a scheduled row
         // (`not_before`), which may have been cancelled since it was inserted.
-        let delay = Date(row.pending).duration_since(Date(dispatcher.registry.now()));
+        let delay = Date(row.pending).duration_since(Date(outbox.now()));
         if !delay.is_zero() || row.not_before.is_some() {
             // `pending` gives the writer time to send the row itself. It never does that for
             // key-ordered sinks, so those get the row now.
             dispatcher.offer_streamed(&candidate);
-            return dispatcher.timer.wake_after(delay);
+            return outbox.wake_pumps_after(delay);
         }
 
         // This instance does not own the row's lane for any sink.
@@ -280,7 +272,7 @@ impl WatchedOutbox {
         }
         // The sinks are full. Waiting would stall the other outboxes, so have the pump poll later.
         if !dispatcher.has_capacity_soon(routes).await {
-            return dispatcher.timer.wake_after(LAG_THRESHOLD);
+            return outbox.wake_pumps_after(LAG_THRESHOLD);
         }
 
         dispatcher.dispatch(&[candidate], Source::Listener);
@@ -297,11 +289,7 @@ struct FenceTracker {
 impl FenceTracker {
     /// Sets a fence if one is needed and none is active. Throttled, because it locks every outbox's
     /// in-flight set. Outboxes attached after the stream opened need fences for their polled rows.
-    async fn refresh(
-        &mut self,
-        source: &dyn ChangeSource,
-        dispatchers: &Dispatchers,
-    ) -> Result<()> {
+    async fn refresh(&mut self, source: &dyn ChangeSource, outboxes: &Outboxes) -> Result<()> {
         let is_recent = self
             .checked_at
             .is_some_and(|checked_at| checked_at.elapsed() < FENCE_INTERVAL);
@@ -311,8 +299,8 @@ impl FenceTracker {
 
         self.checked_at = Some(Instant::now());
         let mut needs_fence = false;
-        for dispatcher in dispatchers.list() {
-            needs_fence |= dispatcher.in_flight.set_fence();
+        for outbox in outboxes.list() {
+            needs_fence |= outbox.in_flight().set_fence();
         }
         if needs_fence {
             // Read the time after `set_fence`, so that it is later than every fenced row.
@@ -366,7 +354,7 @@ mod tests {
         let (_sender, assigned) = watch::channel(());
         let mut listener = ChangeListener {
             source,
-            dispatchers: Dispatchers::default(),
+            outboxes: Outboxes::default(),
             assigned,
             discovery: Arc::default(),
             all_outboxes: true,
@@ -379,16 +367,16 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn pump_has_no_cutoff_after_listener_stops() {
-        let dispatchers = Dispatchers::default();
-        let guard = ListenGuard(dispatchers.clone());
-        dispatchers.progress.set_position(Some(Timestamp {
+        let outboxes = Outboxes::default();
+        let guard = ListenGuard(outboxes.clone());
+        outboxes.progress().set_position(Some(Timestamp {
             time: 100,
             increment: 7,
         }));
 
         let cutoff = || {
             let interval = Duration::from_secs(5);
-            dispatchers.progress.poll_cutoff("pots", 103_000, interval)
+            outboxes.progress().poll_cutoff("pots", 103_000, interval)
         };
         assert_eq!(cutoff(), Some(101_000));
         drop(guard);

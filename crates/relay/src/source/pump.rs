@@ -40,10 +40,11 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use crate::pipeline::{
-    dispatcher::{Candidate, Dispatcher, routes_to},
+    dispatcher::{Candidate, Dispatcher},
     in_flight::{ReadGuard, Source},
-    pump_timer::{Activity, PollRange},
-    worker::{SinkHandle, names_of},
+    outbox_state::OutboxState,
+    pump_timer::{Activity, PollRange, TimerSignals},
+    worker::{SinkHandle, names_of, routes_to},
 };
 
 /// How long a poll waits for scheduled rows to be routed.
@@ -100,6 +101,7 @@ impl ReadSize {
 }
 
 pub(crate) struct Pump {
+    outbox: Arc<OutboxState>,
     dispatcher: Arc<Dispatcher>,
     /// The sink whose partially delivered or failed rows to poll. `None` polls new rows.
     sink: Option<Arc<str>>,
@@ -114,7 +116,7 @@ pub(crate) struct Pump {
     /// Whether each of its sinks was available and had lanes when the latest poll began.
     serves_all: bool,
     /// Cancelled once such a poll has dispatched rows, or has found none.
-    pub(crate) polled: CancellationToken,
+    polled: CancellationToken,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -128,7 +130,7 @@ enum PollKind {
 pub(crate) async fn run(pump: Arc<Mutex<Pump>>) {
     let mut schedule = {
         let pump = pump.lock().await;
-        pump.operation.expect_within(pump.dispatcher.interval);
+        pump.operation.expect_within(pump.outbox.interval());
         Schedule::new(&pump)
     };
 
@@ -144,14 +146,14 @@ pub(crate) async fn run(pump: Arc<Mutex<Pump>>) {
             rows = pump.poll(kind) => schedule.finish(rows),
             // A poll uses the leases it began with. Start over, or a poll that is waiting for a
             // stalled sink would keep the other sinks from using their new ones.
-            () = schedule.lanes.changed() => schedule.dispatcher.timer.wake(),
+            () = schedule.lanes.changed() => schedule.outbox.wake_pumps(),
         }
     }
 }
 
 /// Decides when a pump polls next, and which kind of poll that is.
 struct Schedule {
-    dispatcher: Arc<Dispatcher>,
+    outbox: Arc<OutboxState>,
     reads_new_rows: bool,
     operation: Operation,
     activity: watch::Receiver<Activity>,
@@ -182,28 +184,34 @@ struct Schedule {
 
 impl Schedule {
     fn new(pump: &Pump) -> Self {
-        let dispatcher = pump.dispatcher.clone();
+        let outbox = pump.outbox.clone();
+        let TimerSignals {
+            wakeups,
+            scheduled,
+            polling,
+            activity,
+        } = outbox.timer().subscribe();
         let now = Instant::now();
         Self {
             reads_new_rows: pump.sink.is_none(),
             operation: pump.operation.clone(),
-            activity: dispatcher.timer.activity.subscribe(),
-            tick: ticker(dispatcher.interval),
-            lanes: dispatcher.lanes.clone(),
+            activity,
+            tick: ticker(outbox.interval()),
+            lanes: pump.dispatcher.ownership().clone(),
             availability: pump
                 .sinks()
                 .map(|sink| sink.worker.driver.availability())
                 .collect(),
-            wakeups: dispatcher.timer.wakeups.subscribe(),
-            scheduled: dispatcher.timer.scheduled.subscribe(),
+            wakeups,
+            scheduled,
             wake_at: None,
             full_at: now,
             next_full_at: now,
             polled_at: now,
-            polling: dispatcher.timer.polling.subscribe(),
+            polling,
             delay: Duration::ZERO,
             has_failed: false,
-            dispatcher,
+            outbox,
         }
     }
 
@@ -225,7 +233,7 @@ impl Schedule {
 
             // `range` bounds the delay between fast polls, and is `None` while they are disabled. A
             // fast poll always waits for `range.min`. The remaining delay is skipped if a writer
-            // in this process signals `new_rows`.
+            // in this process reports new rows.
             let allows_fast_polls = self.reads_new_rows && !self.has_failed && !is_idle;
             let range = self
                 .polling
@@ -236,7 +244,7 @@ impl Schedule {
             });
             let fast_poll_due = async {
                 sleep_until_opt(range.map(|range| next_tick(self.polled_at, range.min))).await;
-                let nudged = self.dispatcher.timer.new_rows.notified();
+                let nudged = self.outbox.timer().wait_new_rows();
                 let _ = timeout_at(next_tick(self.polled_at, self.delay), nudged).await;
             };
 
@@ -246,7 +254,7 @@ impl Schedule {
                     // While fast polls are enabled, make the pumps of all outboxes tick at the same
                     // instants, so that the store can combine their queries.
                     if self.polling.borrow().is_some() {
-                        self.tick.reset_at(next_tick(Instant::now(), self.dispatcher.interval));
+                        self.tick.reset_at(next_tick(Instant::now(), self.outbox.interval()));
                     }
                     PollKind::Full
                 }
@@ -301,12 +309,13 @@ impl Pump {
         operations: &Operations,
         read_size: ReadSize,
     ) -> Self {
-        let store = &dispatcher.store;
+        let outbox = dispatcher.outbox();
         Self {
+            outbox: outbox.clone(),
             operation: operations.add_for(
-                format!("polling {}", store.name()),
-                names_of(sink.map_or(&dispatcher.sinks[..], std::slice::from_ref)),
-                IssueScope::Outbox(store.outbox().to_owned()),
+                format!("polling {}", outbox.name()),
+                names_of(sink.map_or(dispatcher.sinks(), std::slice::from_ref)),
+                IssueScope::Outbox(outbox.table().to_owned()),
             ),
             dispatcher: dispatcher.clone(),
             sink: sink.map(|sink| sink.worker.name.clone()),
@@ -317,6 +326,12 @@ impl Pump {
             serves_all: false,
             polled: CancellationToken::new(),
         }
+    }
+
+    /// Returns a token that is cancelled once a poll for all of the pump's sinks has dispatched
+    /// rows, or has found none.
+    pub(crate) fn first_poll(&self) -> CancellationToken {
+        self.polled.clone()
     }
 
     /// Returns the number of rows, or `None` if the poll failed.
@@ -333,14 +348,14 @@ impl Pump {
             );
         }
 
-        self.operation.expect_within(self.dispatcher.interval);
+        self.operation.expect_within(self.outbox.interval());
         rows
     }
 
     fn sinks(&self) -> impl Iterator<Item = &Arc<SinkHandle>> {
         let is_selected = |name: &Arc<str>| self.sink.as_ref().is_none_or(|sink| sink == name);
         self.dispatcher
-            .sinks
+            .sinks()
             .iter()
             .filter(move |sink| is_selected(&sink.worker.name))
     }
@@ -356,11 +371,7 @@ impl Pump {
         // Records the duration of the poll when dropped.
         let _timer = self.sinks().next().map(|sink| sink.metrics.time_poll());
         // The lanes that this instance owns for the pump's sinks.
-        let owned = self
-            .dispatcher
-            .lanes
-            .restrict(routes_to(self.sinks()))
-            .lanes();
+        let owned = self.outbox.ownership_of(routes_to(self.sinks())).lanes();
         let mut serves_all = true;
         for sink in self.sinks() {
             let count = owned.list_for(sink.routes).len();
@@ -429,7 +440,7 @@ impl Pump {
         lanes: &[u8],
         owned: &Lanes,
     ) -> Result<(u64, Option<u8>)> {
-        let in_flight = self.dispatcher.in_flight.clone();
+        let in_flight = self.outbox.in_flight().clone();
         let sinks: Vec<_> = self.sinks().cloned().collect();
 
         // A read guard makes `in_flight` remember the rows that are completed while it lives, so
@@ -442,8 +453,8 @@ impl Pump {
         let mut batches = match kind {
             PollKind::Full => self.query_due(lanes).await?,
             PollKind::Fast => {
-                self.dispatcher
-                    .store
+                self.outbox
+                    .store()
                     .find_recent(lanes, self.read_size.limit)
                     .await?
             }
@@ -601,7 +612,7 @@ impl Pump {
 
             if !read.is_valid() {
                 // The read is too old, so poll again immediately.
-                dispatcher.timer.wake();
+                self.outbox.wake_pumps();
                 break;
             }
             sent += count;
@@ -625,28 +636,26 @@ impl Pump {
             return Ok(());
         }
 
-        let dispatcher = self.dispatcher.clone();
-        routing.spawn(async move { dispatcher.route_scheduled(&rows).await });
+        let outbox = self.outbox.clone();
+        routing.spawn(async move { outbox.route_scheduled(&rows).await });
         let finished = timeout(ROUTING_WAIT, routing.join_next()).await;
         finished.ok().flatten().map_or(Ok(()), join)
     }
 
     /// Starts the query of a full poll.
     async fn query_due(&self, lanes: &[u8]) -> Result<Box<dyn RowCursor>> {
-        let dispatcher = &self.dispatcher;
-        let store = &dispatcher.store;
-        let now = dispatcher.registry.now();
+        let outbox = &self.outbox;
+        let store = outbox.store();
+        let now = outbox.now();
         let limit = self.read_size.limit;
 
         let Some(sink) = &self.sink else {
-            let cutoff = dispatcher
-                .progress
-                .poll_cutoff(store.outbox(), now, dispatcher.interval);
+            let cutoff = outbox.poll_cutoff(now);
             return store.find_due(lanes, cutoff, limit).await;
         };
 
-        let owned = dispatcher.lanes.lanes().routes_for(lanes);
-        let labels = dispatcher.labels(routes_to(self.sinks()).intersection(owned));
+        let owned = outbox.lanes().routes_for(lanes);
+        let labels = outbox.labels(routes_to(self.sinks()).intersection(owned));
         let order = self
             .sinks()
             .next()

@@ -5,22 +5,18 @@
 //! becomes dead letters, and later rows are skipped as `abandoned`, so that retention applies to
 //! them. It stays registered, so those rows are still written, reported and open to a replay.
 
-use std::{collections::BTreeMap, mem, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, mem, sync::Arc};
 
 use toa_outbox_core::{
-    error::Result,
-    lease::group::snapshot::MembershipSnapshot,
-    model::row::Date,
-    operations::Operation,
-    routing::routes::Routes,
-    store::{RowClass, StoreRef},
+    error::Result, lease::group::snapshot::MembershipSnapshot, model::row::Date,
+    operations::Operation, store::RowClass,
 };
 use tokio::time::{Instant, sleep};
 
 use super::cleanup::abandon_route;
-use crate::registry::{
-    SinkRecord,
-    cache::{RegistryCache, refresh_interval},
+use crate::{
+    pipeline::outbox_state::OutboxState,
+    registry::{SinkRecord, cache::refresh_interval},
 };
 
 /// When this instance first found that no instance runs a handler, by name and last registration.
@@ -30,17 +26,15 @@ type Absences = BTreeMap<(String, Date), Instant>;
 
 /// The task for one outbox. Sends no request unless that has a handler which this instance lacks.
 pub(crate) struct HandlerMonitor {
-    pub(crate) store: StoreRef,
-    pub(crate) routes: Arc<Routes>,
-    pub(crate) cache: Arc<RegistryCache>,
+    pub(crate) outbox: Arc<OutboxState>,
     pub(crate) operation: Operation,
 }
 
 impl HandlerMonitor {
-    pub(crate) async fn run(self, interval: Duration) {
+    pub(crate) async fn run(self) {
         let mut absences = Absences::new();
         loop {
-            sleep(refresh_interval(interval)).await;
+            sleep(refresh_interval(self.outbox.interval())).await;
             let result = self.run_once(mem::take(&mut absences)).await;
             absences = self.operation.record(result).unwrap_or_default();
         }
@@ -52,8 +46,8 @@ impl HandlerMonitor {
     /// `previous` holds the time at which each handler was first found absent. Returns those times
     /// for the next call.
     async fn run_once(&self, previous: Absences) -> Result<Absences> {
-        let outbox = self.store.outbox();
-        let snapshot = self.cache.snapshot();
+        let outbox = self.outbox.table();
+        let snapshot = self.outbox.snapshot();
         let mut absences = Absences::new();
         // A newer release has upgraded the outbox, so this one must not update its rows. In one
         // that has moved, no instance can run a handler.
@@ -63,7 +57,7 @@ impl HandlerMonitor {
 
         for handler in snapshot.sinks_for(outbox).filter(|sink| !sink.is_removed()) {
             // Only handlers have a grace period, and one that this instance runs is not absent.
-            let is_local = !self.routes.for_sink(&handler.sink).is_empty();
+            let is_local = !self.outbox.routes().for_sink(&handler.sink).is_empty();
             let Some(grace) = handler.grace.filter(|_| !is_local) else {
                 continue;
             };
@@ -79,7 +73,7 @@ impl HandlerMonitor {
                 continue;
             }
 
-            let membership = MembershipSnapshot::load(self.cache.registry.database()).await?;
+            let membership = MembershipSnapshot::load(self.outbox.registry().database()).await?;
             if membership.may_run(outbox, &handler.sink) {
                 continue;
             }
@@ -92,10 +86,10 @@ impl HandlerMonitor {
             // Mark the handler as abandoned only once its whole backlog is dead-lettered. `true`
             // includes the new rows, which list no deliveries yet.
             if since.elapsed() >= grace && self.end_deliveries(handler, true).await? {
-                self.cache.registry.abandon(handler).await?;
-                self.cache.refresh().await?;
+                self.outbox.registry().abandon(handler).await?;
+                self.outbox.registry_cache().refresh().await?;
                 tracing::warn!(
-                    outbox = self.store.name(),
+                    outbox = self.outbox.name(),
                     sink = handler.sink,
                     "handler is abandoned; its backlog was dead-lettered, and new rows are skipped"
                 );
@@ -106,14 +100,14 @@ impl HandlerMonitor {
 
     /// Dead-letters or skips the deliveries of `handler`. Returns `false` if some may remain.
     async fn end_deliveries(&self, handler: &SinkRecord, with_unrouted: bool) -> Result<bool> {
-        let registry = &self.cache.registry;
+        let registry = self.outbox.registry();
         for route in handler.route_ids() {
             // Rows move through the classes in this order, so none slips past.
             for class in [RowClass::Unrouted, RowClass::OutstandingOn(route)] {
                 if !with_unrouted && matches!(class, RowClass::Unrouted) {
                     continue;
                 }
-                if !abandon_route(&self.store, handler, route, class, registry).await? {
+                if !abandon_route(self.outbox.store(), handler, route, class, registry).await? {
                     return Ok(false);
                 }
             }

@@ -50,9 +50,7 @@ use crate::{
         sink::{ConfiguredSink, LAG_AGE, OutboxCounts},
     },
     pipeline::{
-        dispatcher::{Dispatcher, Dispatchers},
-        pump_timer::Activity,
-        stats::StatsCollector,
+        outbox_state::OutboxState, outboxes::Outboxes, pump_timer::Activity, stats::StatsCollector,
     },
     registry::{RegistrySnapshot, cache::RegistryCache},
 };
@@ -78,12 +76,12 @@ const OPERATION: &str = "counting the backlog";
 
 pub(crate) struct Gauges {
     cache: Arc<RegistryCache>,
-    dispatchers: Dispatchers,
+    outboxes: Outboxes,
     stats: StatsCollector,
     /// Whether to report per-outbox totals in addition to the per-sink gauges.
     with_backlog: bool,
     min_interval: Duration,
-    outboxes: HashMap<String, OutboxGauges>,
+    by_table: HashMap<String, OutboxGauges>,
     /// The latest that could be read.
     membership: MembershipSnapshot,
     /// Whether a sink was down at the last refresh.
@@ -131,7 +129,7 @@ impl OutboxGauges {
 impl Gauges {
     pub(crate) fn new(
         cache: &Arc<RegistryCache>,
-        dispatchers: &Dispatchers,
+        outboxes: &Outboxes,
         stats: &StatsCollector,
         operations: &Operations,
         interval: Duration,
@@ -140,11 +138,11 @@ impl Gauges {
     ) -> Self {
         Self {
             cache: cache.clone(),
-            dispatchers: dispatchers.clone(),
+            outboxes: outboxes.clone(),
             stats: stats.clone(),
             with_backlog,
             min_interval: interval.max(MIN_INTERVAL),
-            outboxes: HashMap::new(),
+            by_table: HashMap::new(),
             membership: MembershipSnapshot::default(),
             has_sink_down: false,
             issues: BTreeMap::new(),
@@ -157,13 +155,13 @@ impl Gauges {
     /// Runs until cancelled. `assigned` is notified when this instance's lanes change.
     pub(crate) async fn run(mut self, mut assigned: watch::Receiver<()>) {
         loop {
-            let dispatchers = self.dispatchers.list();
-            self.wait_joined(&dispatchers).await;
+            let outboxes = self.outboxes.list();
+            self.wait_joined(&outboxes).await;
 
             assigned.mark_unchanged();
             let snapshot = self.cache.snapshot();
             let started = Instant::now();
-            let delay = if self.refresh(dispatchers, &snapshot).await {
+            let delay = if self.refresh(outboxes, &snapshot).await {
                 (started.elapsed() * IDLE_FACTOR)
                     .clamp(self.min_interval, MAX_INTERVAL.max(self.min_interval))
             } else {
@@ -177,11 +175,11 @@ impl Gauges {
 
     /// Waits until this instance has its lanes in the outboxes that were never assessed. Before
     /// that, it is missing from their groups, and its sinks look as if nothing served them.
-    async fn wait_joined(&self, dispatchers: &[Arc<Dispatcher>]) {
-        let assignments = dispatchers
+    async fn wait_joined(&self, outboxes: &[Arc<OutboxState>]) {
+        let assignments = outboxes
             .iter()
-            .filter(|dispatcher| !self.outboxes.contains_key(dispatcher.store.outbox()))
-            .map(|dispatcher| dispatcher.lanes.wait_assigned());
+            .filter(|outbox| !self.by_table.contains_key(outbox.table()))
+            .map(|outbox| outbox.wait_assigned());
         // An instance that cannot join is reported as it is.
         let _ = timeout(JOIN_TIMEOUT, join_all(assignments)).await;
     }
@@ -216,34 +214,34 @@ impl Gauges {
     /// outbox was counted.
     async fn refresh(
         &mut self,
-        dispatchers: Vec<Arc<Dispatcher>>,
+        outboxes: Vec<Arc<OutboxState>>,
         snapshot: &RegistrySnapshot,
     ) -> bool {
         let started = Instant::now();
-        for dispatcher in &dispatchers {
-            self.add_outbox(dispatcher);
+        for outbox in &outboxes {
+            self.add_outbox(outbox);
         }
 
         let components = self
-            .outboxes
+            .by_table
             .iter()
             .map(|(table, gauges)| (table.clone(), gauges.component.clone()));
         let names = snapshot.names(components);
         let mut observed = Observations {
-            is_new_database: dispatchers.is_empty() && !snapshot.has_outboxes(),
+            is_new_database: outboxes.is_empty() && !snapshot.has_outboxes(),
             configured: self.configured_sinks(),
             ..Observations::default()
         };
         // `count` fills `observed`, and sets `updated_at` for each outbox that it has counted.
         let deadline = started + COUNT_TIMEOUT;
         let mut failure = self
-            .count(dispatchers, &names, snapshot, deadline, &mut observed)
+            .count(outboxes, &names, snapshot, deadline, &mut observed)
             .await
             .err();
 
         // The outboxes that were not counted are still assessed, from the registry of sinks alone.
         // They count as timed out, unless `count` has already returned an error.
-        for (outbox, gauges) in &self.outboxes {
+        for (outbox, gauges) in &self.by_table {
             if gauges.updated_at >= started {
                 continue;
             }
@@ -280,10 +278,10 @@ impl Gauges {
     }
 
     /// Creates the gauges of an outbox, unless they exist.
-    fn add_outbox(&mut self, dispatcher: &Dispatcher) {
-        let component = dispatcher.routes.component();
-        self.outboxes
-            .entry(dispatcher.store.outbox().to_owned())
+    fn add_outbox(&mut self, outbox: &OutboxState) {
+        let component = outbox.routes().component();
+        self.by_table
+            .entry(outbox.table().to_owned())
             .or_insert_with(|| OutboxGauges {
                 component: component.to_owned(),
                 backlog: self
@@ -296,8 +294,8 @@ impl Gauges {
     }
 
     fn configured_sinks(&self) -> Vec<ConfiguredSink> {
-        self.dispatchers
-            .workers
+        self.outboxes
+            .workers()
             .iter()
             .map(|worker| ConfiguredSink {
                 paused: None,
@@ -312,7 +310,7 @@ impl Gauges {
     fn publish(&mut self, report: &Report) {
         self.has_sink_down = report.sinks.iter().any(|it| it.state == SinkState::Down);
         for sink in &report.sinks {
-            if let Some(gauges) = self.outboxes.get_mut(&sink.status.outbox) {
+            if let Some(gauges) = self.by_table.get_mut(&sink.status.outbox) {
                 let (metrics, _) = gauges.sink(&sink.status.sink);
                 metrics.set_state(Some(&sink.state.to_string()));
             }
@@ -355,7 +353,7 @@ impl Gauges {
     /// updated.
     async fn count(
         &mut self,
-        dispatchers: Vec<Arc<Dispatcher>>,
+        outboxes: Vec<Arc<OutboxState>>,
         names: &OutboxNames,
         snapshot: &RegistrySnapshot,
         deadline: Instant,
@@ -372,15 +370,15 @@ impl Gauges {
 
         let membership = &membership;
         let clear: &HashMap<_, _> = &self
-            .outboxes
+            .by_table
             .iter()
             .filter_map(|(outbox, gauges)| Some((outbox.clone(), gauges.clear_during?)))
             .collect();
-        let counts = stream::iter(dispatchers).map(|dispatcher| async move {
-            let outbox = dispatcher.store.outbox();
+        let counts = stream::iter(outboxes).map(|outbox| async move {
+            let table = outbox.table();
             let observer = OutboxObserver {
-                name: names.get(outbox),
-                sinks: snapshot.sinks_for(outbox).collect(),
+                name: names.get(table),
+                sinks: snapshot.sinks_for(table).collect(),
                 // The relay does not look for routes whose kind of event the outbox lacks.
                 unused: &[],
                 membership,
@@ -388,15 +386,12 @@ impl Gauges {
                 samples_all: false,
             };
 
-            let activity = *dispatcher.timer.activity.borrow();
-            if activity.is_idle() && clear.get(outbox) == Some(&activity) {
+            let activity = outbox.activity();
+            if activity.is_idle() && clear.get(table) == Some(&activity) {
                 let observation = observer.with_counts(Ok(OutboxCounts::default()));
                 return (activity, Ok((observation, UnreadableReport::default())));
             }
-            (
-                activity,
-                observe_and_scan(&observer, &dispatcher.store).await,
-            )
+            (activity, observe_and_scan(&observer, outbox.store()).await)
         });
         let mut counts = pin!(
             counts
@@ -435,7 +430,7 @@ impl Gauges {
         let clear_during = observation.is_clear().then_some(activity);
         let mut outbox = observation.outbox;
         let table = &outbox.name.table;
-        let Some(gauges) = self.outboxes.get_mut(table) else {
+        let Some(gauges) = self.by_table.get_mut(table) else {
             return;
         };
         gauges.updated_at = Instant::now();

@@ -25,13 +25,13 @@ use tokio::{sync::oneshot, time::sleep};
 
 use super::cleanup::reassign_route;
 use crate::{
-    pipeline::{dispatcher::Dispatcher, worker::SinkHandle},
+    pipeline::{outbox_state::OutboxState, worker::SinkHandle},
     registry::snapshot::REGISTRY_MAX_AGE,
 };
 
 /// The task for one sink and outbox.
 pub(crate) struct Handover {
-    dispatcher: Arc<Dispatcher>,
+    outbox: Arc<OutboxState>,
     sink: Arc<SinkHandle>,
     operation: Operation,
 }
@@ -50,28 +50,28 @@ struct Registered {
 
 impl Handover {
     pub(crate) fn new(
-        dispatcher: &Arc<Dispatcher>,
+        outbox: &Arc<OutboxState>,
         sink: &Arc<SinkHandle>,
         operations: &Operations,
     ) -> Self {
         Self {
-            dispatcher: dispatcher.clone(),
+            outbox: outbox.clone(),
             sink: sink.clone(),
-            operation: dispatcher.add_read(operations, sink, "taking over deliveries in"),
+            operation: outbox.add_read(operations, sink, "taking over deliveries in"),
         }
     }
 
     /// Runs until cancelled. Signals `done` once the existing backlog is taken over.
     pub(crate) async fn run(self, done: oneshot::Sender<()>) {
-        let mut previous = Registered::read(&self.dispatcher, &self.sink);
+        let mut previous = Registered::read(&self.outbox, &self.sink);
         self.warn_of_unselected(&previous);
         self.take_over(&previous).await;
         // Fails if the relay has stopped.
         let _ = done.send(());
 
         loop {
-            sleep(self.dispatcher.interval).await;
-            let current = Registered::read(&self.dispatcher, &self.sink);
+            sleep(self.outbox.interval()).await;
+            let current = Registered::read(&self.outbox, &self.sink);
             if current != previous {
                 self.take_over(&current).await;
                 previous = current;
@@ -88,7 +88,7 @@ impl Handover {
 
         if !own.is_empty() && !events.is_empty() {
             tracing::warn!(
-                outbox = self.dispatcher.store.name(),
+                outbox = self.outbox.name(),
                 sink = &*self.sink.worker.name,
                 ?events,
                 "the sink is also registered for other events; those that no instance selects are \
@@ -107,7 +107,7 @@ impl Handover {
         };
 
         // An update that is based on an earlier registry snapshot can still route a row.
-        let now = Date(self.dispatcher.registry.now());
+        let now = Date(self.outbox.now());
         let delay = REGISTRY_MAX_AGE.saturating_sub(now.duration_since(since));
         if delay > Duration::ZERO {
             tokio::join!(self.reassign(registered), sleep(delay));
@@ -117,9 +117,9 @@ impl Handover {
 
     /// Retries until it succeeds.
     async fn reassign(&self, registered: &Registered) {
-        let store = &self.dispatcher.store;
+        let store = self.outbox.store();
         self.operation.retry(|| registered.reassign(store)).await;
-        self.dispatcher.timer.wake();
+        self.outbox.wake_pumps();
     }
 }
 
@@ -128,10 +128,10 @@ impl Registered {
     /// instance serves (`own`), the `others`, and those that an operator has `removed`.
     ///
     /// A route is either a pattern of named events, or a label of entity changes.
-    fn read(dispatcher: &Dispatcher, sink: &SinkHandle) -> Self {
-        let store = &dispatcher.store;
-        let routes = &dispatcher.routes;
-        let snapshot = dispatcher.registry.snapshot();
+    fn read(outbox: &OutboxState, sink: &SinkHandle) -> Self {
+        let store = outbox.store();
+        let routes = outbox.routes();
+        let snapshot = outbox.snapshot();
         let served = snapshot.served(store.outbox(), routes);
         let served = routes.ids(served.intersection(sink.routes));
 
@@ -173,7 +173,7 @@ impl Registered {
 }
 
 /// Takes over the deliveries that have become outstanding under the sink's other patterns.
-pub(super) async fn reassign_backlog(dispatcher: &Dispatcher, sink: &SinkHandle) -> Result<()> {
-    let registered = Registered::read(dispatcher, sink);
-    registered.reassign(&dispatcher.store).await
+pub(super) async fn reassign_backlog(outbox: &OutboxState, sink: &SinkHandle) -> Result<()> {
+    let registered = Registered::read(outbox, sink);
+    registered.reassign(outbox.store()).await
 }

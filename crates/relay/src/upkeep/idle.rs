@@ -12,15 +12,11 @@
 
 use std::sync::Arc;
 
-use toa_outbox_core::util::{
-    clock::{millis, next_tick},
-    lock::lock,
-};
+use toa_outbox_core::util::clock::{millis, next_tick};
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use crate::pipeline::{
-    dispatcher::{Dispatcher, Dispatchers},
-    stream_progress::LAG_THRESHOLD,
+    outbox_state::OutboxState, outboxes::Outboxes, stream_progress::LAG_THRESHOLD,
 };
 
 /// Fewer outboxes cost too little to put off their upkeep.
@@ -30,38 +26,37 @@ const MIN_OUTBOXES: usize = 10;
 const SWEEP_INTERVALS: u32 = 60;
 
 /// Checks once per poll interval whether the outbox can become idle, until cancelled.
-pub(crate) async fn run(dispatcher: Arc<Dispatcher>, dispatchers: Dispatchers) {
-    let timer = &dispatcher.timer;
+pub(crate) async fn run(outbox: Arc<OutboxState>, outboxes: Outboxes) {
+    let timer = outbox.timer();
     loop {
-        sleep_until(next_tick(Instant::now(), dispatcher.interval)).await;
-        if dispatchers.list().len() < MIN_OUTBOXES || !is_watched(&dispatcher) {
+        sleep_until(next_tick(Instant::now(), outbox.interval())).await;
+        if outboxes.count() < MIN_OUTBOXES || !is_watched(&outbox) {
             continue;
         }
 
-        let sweep_at = next_tick(Instant::now(), dispatcher.interval * SWEEP_INTERVALS);
-        if timer.idle_if(is_empty(&dispatcher, sweep_at)).await {
-            let outbox = dispatcher.store.name();
-            tracing::debug!(outbox, "outbox is resting");
+        let sweep_at = next_tick(Instant::now(), outbox.interval() * SWEEP_INTERVALS);
+        if timer.idle_if(is_empty(&outbox, sweep_at)).await {
+            tracing::debug!(outbox = outbox.name(), "outbox is resting");
             tokio::select! {
-                () = timer.wait_awake() => {}
-                _ = timeout_at(sweep_at, wait_for_work(&dispatcher, sweep_at)) => timer.wake(),
+                () = outbox.wait_awake() => {}
+                _ = timeout_at(sweep_at, wait_for_work(&outbox, sweep_at)) => outbox.wake_pumps(),
             }
-            tracing::debug!(outbox, "outbox is awake");
+            tracing::debug!(outbox = outbox.name(), "outbox is awake");
         }
     }
 }
 
 /// Returns once the outbox may have work that the change stream does not report.
-async fn wait_for_work(dispatcher: &Dispatcher, sweep_at: Instant) {
-    while is_watched(dispatcher) {
-        let polling = *dispatcher.timer.polling.borrow();
+async fn wait_for_work(outbox: &OutboxState, sweep_at: Instant) {
+    while is_watched(outbox) {
+        let polling = outbox.timer().polling();
         let period = polling.map_or(LAG_THRESHOLD, |range| range.max);
-        let check_at = next_tick(Instant::now(), period.min(dispatcher.interval));
+        let check_at = next_tick(Instant::now(), period.min(outbox.interval()));
         sleep_until(check_at).await;
 
         // A slow probe may be passing dead index entries, which fast polls do not.
         if polling.is_some()
-            && (!is_empty(dispatcher, sweep_at).await || check_at.elapsed() > period / 2)
+            && (!is_empty(outbox, sweep_at).await || check_at.elapsed() > period / 2)
         {
             return;
         }
@@ -69,28 +64,19 @@ async fn wait_for_work(dispatcher: &Dispatcher, sweep_at: Instant) {
 }
 
 /// Returns `true` if probes or the change stream would notice the outbox's next work.
-fn is_watched(dispatcher: &Dispatcher) -> bool {
-    let outbox = dispatcher.store.outbox();
-    let snapshot = dispatcher.registry.snapshot();
-    if snapshot.is_replaying(outbox) {
+fn is_watched(outbox: &OutboxState) -> bool {
+    let snapshot = outbox.snapshot();
+    if snapshot.is_replaying(outbox.table()) {
         return false;
     }
-    if dispatcher.timer.polling.borrow().is_some() {
-        return true;
-    }
-
-    let owned = dispatcher.lanes.lanes().list();
-    let streamed = lock(&dispatcher.timer.streamed_lanes);
-    !owned.is_empty()
-        && (owned == *streamed || owned.iter().all(|lane| streamed.contains(lane)))
-        && dispatcher.progress.is_current(snapshot.now())
+    outbox.timer().polling().is_some() || outbox.is_streamed(snapshot.now())
 }
 
 /// Returns `true` if no row is due before the sweep. A failure is left to the pumps, which stay
 /// awake and report their own.
-async fn is_empty(dispatcher: &Dispatcher, sweep_at: Instant) -> bool {
+async fn is_empty(outbox: &OutboxState, sweep_at: Instant) -> bool {
     let horizon = sweep_at.duration_since(Instant::now());
-    let until = dispatcher.registry.now().saturating_add(millis(horizon));
-    let probe = dispatcher.store.may_have_work(until);
-    matches!(timeout(dispatcher.interval, probe).await, Ok(Ok(false)))
+    let until = outbox.now().saturating_add(millis(horizon));
+    let probe = outbox.store().may_have_work(until);
+    matches!(timeout(outbox.interval(), probe).await, Ok(Ok(false)))
 }

@@ -29,10 +29,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::cleanup::{prune_dead, release_route};
 use crate::{
-    pipeline::{
-        dispatcher::{Dispatcher, Dispatchers},
-        worker::Worker,
-    },
+    pipeline::{outbox_state::OutboxState, outboxes::Outboxes, worker::Worker},
     registry::{
         ConsumerHistory, PROPAGATION_DELAY, RegistrationRequest, RegistrySnapshot, SinkRecord,
         cache::{RegistryCache, refresh_interval},
@@ -56,7 +53,7 @@ const MAX_BACKOFF_STEPS: usize = 10;
 
 pub(crate) struct RegistryMaintainer {
     cache: Arc<RegistryCache>,
-    dispatchers: Dispatchers,
+    outboxes: Outboxes,
     settings: Settings,
     requests: Arc<Mutex<Vec<RegistrationRequest>>>,
     /// After a failure to store a pause: the number of failures, and when to try again.
@@ -79,7 +76,7 @@ pub(crate) struct RegistryMaintainer {
 impl RegistryMaintainer {
     pub(crate) fn new(
         cache: &Arc<RegistryCache>,
-        dispatchers: &Dispatchers,
+        outboxes: &Outboxes,
         settings: &Settings,
         requests: &Arc<Mutex<Vec<RegistrationRequest>>>,
         operations: &Operations,
@@ -90,7 +87,7 @@ impl RegistryMaintainer {
             pause_backoff: None,
             held: BTreeSet::new(),
             cache: cache.clone(),
-            dispatchers: dispatchers.clone(),
+            outboxes: outboxes.clone(),
             settings: settings.clone(),
             operations: operations.clone(),
             progress: operations.add("maintaining the registry".into()),
@@ -129,8 +126,8 @@ impl RegistryMaintainer {
                 Ok(()) = snapshots.changed() => {
                     let snapshot = snapshots.borrow_and_update().clone();
                     // The registry decides which routes this instance serves.
-                    for dispatcher in self.dispatchers.list() {
-                        dispatcher.follow(&snapshot);
+                    for outbox in self.outboxes.list() {
+                        outbox.follow(&snapshot);
                     }
                     continue;
                 }
@@ -153,7 +150,7 @@ impl RegistryMaintainer {
     /// Waits until `not_before`, and then until a sink has found a new consumer.
     async fn consumer_found(&self, not_before: Instant) {
         sleep_until(not_before).await;
-        let workers = self.dispatchers.workers.iter();
+        let workers = self.outboxes.workers().iter();
         first_of(
             workers
                 .map(|worker| worker.driver.consumer_found.notified())
@@ -164,7 +161,7 @@ impl RegistryMaintainer {
 
     /// Waits until a sink has requested a pause, and the backoff of a failed write has ended.
     async fn pause_due(&self) {
-        let workers = self.dispatchers.workers.iter();
+        let workers = self.outboxes.workers().iter();
         first_of(
             workers
                 .map(|worker| worker.driver.pause_requested())
@@ -181,17 +178,15 @@ impl RegistryMaintainer {
 
         // A hold has ended, and rows that were read before may have been discarded.
         if !self.held.is_subset(&snapshot.held) {
-            for dispatcher in self.dispatchers.list() {
-                dispatcher.forget_reads();
-            }
+            self.outboxes.forget_reads();
         }
         self.held.clone_from(&snapshot.held);
-        update_drivers(&self.dispatchers.workers, &snapshot);
+        update_drivers(self.outboxes.workers(), &snapshot);
 
-        let dispatchers = self.dispatchers.list();
-        let origins = dispatchers
+        let outboxes = self.outboxes.list();
+        let origins = outboxes
             .iter()
-            .try_for_each(|dispatcher| dispatcher.check_origin(&snapshot));
+            .try_for_each(|outbox| outbox.check_origin(&snapshot));
         self.origins.record(origins);
 
         let mut lost = lock(&self.requests).clone();
@@ -212,25 +207,25 @@ impl RegistryMaintainer {
         let deadline = Instant::now() + CLEANUP_BUDGET;
         let is_prune_due = self.pruned_at.elapsed() >= self.settings.interval * PRUNE_INTERVALS;
 
-        for dispatcher in self.usable_outboxes(snapshot) {
-            let outbox = dispatcher.store.outbox();
+        for outbox in self.usable_outboxes(snapshot) {
+            let table = outbox.table();
             let operation = self
                 .cleanups
-                .entry(outbox.to_owned())
+                .entry(table.to_owned())
                 .or_insert_with(|| {
-                    let name = format!("cleaning up {}", dispatcher.store.name());
-                    let scope = IssueScope::Maintenance(Some(outbox.to_owned()));
+                    let name = format!("cleaning up {}", outbox.name());
+                    let scope = IssueScope::Maintenance(Some(table.to_owned()));
                     self.operations.add_for_all(name, scope)
                 })
                 .clone();
 
             let result: Result<()> = async {
-                for sink in snapshot.sinks_for(outbox) {
-                    self.clean_up(&dispatcher, sink, deadline).await?;
+                for sink in snapshot.sinks_for(table) {
+                    self.clean_up(&outbox, sink, deadline).await?;
                 }
                 // Prune the expired dead letters. After a failure, do not wait for the next period.
                 if is_prune_due || operation.is_failing() {
-                    self.prune(&dispatcher).await?;
+                    self.prune(&outbox).await?;
                 }
                 Ok(())
             }
@@ -244,12 +239,12 @@ impl RegistryMaintainer {
     }
 
     /// Returns the attached outboxes whose format this release supports, and reports the others.
-    fn usable_outboxes(&self, snapshot: &RegistrySnapshot) -> Vec<Arc<Dispatcher>> {
+    fn usable_outboxes(&self, snapshot: &RegistrySnapshot) -> Vec<Arc<OutboxState>> {
         let mut usable = Vec::new();
         let mut error = None;
-        for dispatcher in self.dispatchers.list() {
-            match snapshot.check_format(dispatcher.store.outbox()) {
-                Ok(()) => usable.push(dispatcher),
+        for outbox in self.outboxes.list() {
+            match snapshot.check_format(outbox.table()) {
+                Ok(()) => usable.push(outbox),
                 Err(newer) => error = Some(newer),
             }
         }
@@ -262,7 +257,7 @@ impl RegistryMaintainer {
     }
 
     async fn try_store_consumers(&self) -> Result<()> {
-        for worker in self.dispatchers.workers.iter() {
+        for worker in self.outboxes.workers().iter() {
             let unstored = worker.driver.unstored_consumers();
             if unstored != ConsumerHistory::default() {
                 self.cache
@@ -288,7 +283,7 @@ impl RegistryMaintainer {
     }
 
     async fn try_store_pauses(&self) -> Result<()> {
-        for worker in self.dispatchers.workers.iter() {
+        for worker in self.outboxes.workers().iter() {
             if let Some(request) = worker.driver.requested_pause() {
                 // Start the pause now, so that it postdates the failures that caused it.
                 let mut pause = request;
@@ -304,7 +299,7 @@ impl RegistryMaintainer {
     /// until `deadline`.
     async fn clean_up(
         &self,
-        dispatcher: &Dispatcher,
+        outbox: &OutboxState,
         sink: &SinkRecord,
         deadline: Instant,
     ) -> Result<()> {
@@ -314,7 +309,7 @@ impl RegistryMaintainer {
             .iter()
             .filter(|route| route.age > PROPAGATION_DELAY)
         {
-            while release_route(&dispatcher.store, &removed.route, registry).await? {
+            while release_route(outbox.store(), &removed.route, registry).await? {
                 if Instant::now() >= deadline {
                     return Ok(());
                 }
@@ -325,15 +320,15 @@ impl RegistryMaintainer {
     }
 
     /// Deletes dead letters that are older than their sink's retention.
-    async fn prune(&self, dispatcher: &Dispatcher) -> Result<()> {
-        for worker in self.dispatchers.workers.iter() {
+    async fn prune(&self, outbox: &OutboxState) -> Result<()> {
+        for worker in self.outboxes.workers().iter() {
             let Some(retention) = worker.options.retry.retention() else {
                 continue;
             };
 
             let cutoff = Date(self.cache.now().saturating_sub(millis(retention)));
-            if !dispatcher.routes.for_sink(&worker.name).is_empty() {
-                prune_dead(&dispatcher.store, &worker.name, cutoff, SkipCause::Expired).await?;
+            if !outbox.routes().for_sink(&worker.name).is_empty() {
+                prune_dead(outbox.store(), &worker.name, cutoff, SkipCause::Expired).await?;
             }
         }
         Ok(())

@@ -21,7 +21,7 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    pipeline::{dispatcher::Dispatchers, in_flight::RouteCounts},
+    pipeline::{in_flight::RouteCounts, outboxes::Outboxes},
     registry::cache::RegistryCache,
 };
 
@@ -31,7 +31,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 const STEP_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(crate) struct Rebalance {
-    pub(crate) dispatchers: Dispatchers,
+    pub(crate) outboxes: Outboxes,
     pub(crate) registry: Arc<RegistryCache>,
     /// The number of sinks that are draining.
     pub(crate) draining: Mutex<usize>,
@@ -113,12 +113,12 @@ impl Rebalance {
         };
 
         let rows: usize = self
-            .dispatchers
+            .outboxes
             .list()
             .into_iter()
-            .map(|dispatcher| {
-                let routes = dispatcher.routes.for_sink(sink);
-                sending(dispatcher.in_flight.counts_for(routes))
+            .map(|outbox| {
+                let routes = outbox.routes().for_sink(sink);
+                sending(outbox.in_flight().counts_for(routes))
             })
             .sum();
         if rows == 0 {
@@ -130,7 +130,7 @@ impl Rebalance {
             rows,
             "lanes revoked with rows still in flight, aborting sends"
         );
-        for worker in self.dispatchers.workers.iter() {
+        for worker in self.outboxes.workers().iter() {
             if *worker.name == *sink {
                 worker.driver.abort();
             }
@@ -142,9 +142,9 @@ impl Rebalance {
 
     /// Waits until `count` has been zero for `sink` in every outbox.
     async fn wait_none(&self, sink: &str, count: impl Fn(RouteCounts) -> usize) {
-        for dispatcher in self.dispatchers.list() {
-            let in_flight = &dispatcher.in_flight;
-            let routes = dispatcher.routes.for_sink(sink);
+        for outbox in self.outboxes.list() {
+            let in_flight = outbox.in_flight();
+            let routes = outbox.routes().for_sink(sink);
             in_flight
                 .wait_until(|_| count(in_flight.counts_for(routes)) == 0)
                 .await;

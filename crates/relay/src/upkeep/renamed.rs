@@ -11,7 +11,7 @@ use toa_outbox_core::{
 use tokio::time::sleep;
 
 use crate::{
-    pipeline::dispatcher::Dispatchers,
+    pipeline::outboxes::Outboxes,
     registry::{cache::RegistryCache, renamed::RenamedOutbox},
 };
 
@@ -20,7 +20,7 @@ const PAUSE: Duration = Duration::from_secs(60);
 
 /// Checks first after `interval`, and that often while there is a problem.
 pub(crate) async fn monitor(
-    dispatchers: Dispatchers,
+    outboxes: Outboxes,
     cache: Arc<RegistryCache>,
     operation: Operation,
     interval: Duration,
@@ -28,25 +28,19 @@ pub(crate) async fn monitor(
     let mut pause = interval;
     loop {
         sleep(pause).await;
-        let is_clear = operation
-            .record(check(&dispatchers, &cache).await)
-            .is_some();
+        let is_clear = operation.record(check(&outboxes, &cache).await).is_some();
         pause = if is_clear { PAUSE } else { interval };
     }
 }
 
-async fn check(dispatchers: &Dispatchers, cache: &RegistryCache) -> Result<()> {
-    let mut declared = dispatchers.list();
-    declared.retain(|dispatcher| dispatcher.routes.is_declared());
+async fn check(outboxes: &Outboxes, cache: &RegistryCache) -> Result<()> {
+    let mut declared = outboxes.list();
+    declared.retain(|outbox| outbox.routes().is_declared());
     if declared.is_empty() {
         return Ok(());
     }
 
-    let is_declared = |name: &str| {
-        declared
-            .iter()
-            .any(|dispatcher| dispatcher.store.outbox() == name)
-    };
+    let is_declared = |name: &str| declared.iter().any(|outbox| outbox.table() == name);
     let database = cache.registry.database();
     let snapshot = cache.snapshot();
     for renamed in RenamedOutbox::find_all(database, &snapshot).await? {

@@ -3,10 +3,10 @@
 
 use std::{sync::Arc, time::Duration};
 
-use toa_outbox_core::{operations::Operation, store::StoreRef, util::clock::next_tick};
+use toa_outbox_core::{operations::Operation, util::clock::next_tick};
 use tokio::time::{Instant, sleep_until};
 
-use crate::{pipeline::pump_timer::PumpTimer, registry::cache::RegistryCache};
+use crate::pipeline::outbox_state::OutboxState;
 
 /// The time between pages of rows that need no repair.
 const PAUSE: Duration = Duration::from_secs(5);
@@ -14,24 +14,20 @@ const PAUSE: Duration = Duration::from_secs(5);
 /// The same after a failure, which is reported until a whole pass succeeds.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-pub(crate) async fn run(
-    store: StoreRef,
-    registry: Arc<RegistryCache>,
-    timer: Arc<PumpTimer>,
-    operation: Operation,
-) {
+pub(crate) async fn run(outbox: Arc<OutboxState>, operation: Operation) {
     tokio::select! {
-        () = registry.wait_newer_format(store.outbox()) => {}
-        () = repair_forever(&store, &timer, &operation) => {}
+        () = outbox.registry_cache().wait_newer_format(outbox.table()) => {}
+        () = repair_forever(&outbox, &operation) => {}
     }
 }
 
-async fn repair_forever(store: &StoreRef, timer: &PumpTimer, operation: &Operation) {
+async fn repair_forever(outbox: &OutboxState, operation: &Operation) {
+    let store = outbox.store();
     loop {
         let pause = if operation.is_failing() {
             RETRY_PAUSE
         } else {
-            timer.wait_awake().await;
+            outbox.wait_awake().await;
             PAUSE
         };
 

@@ -40,9 +40,9 @@ use tokio::{
 use super::handover::reassign_backlog;
 use crate::{
     pipeline::{
-        dispatcher::Dispatcher,
         driver::{BatchResult, Unrouted},
         in_flight::Attempts,
+        outbox_state::OutboxState,
         worker::SinkHandle,
     },
     registry::cache::refresh_interval,
@@ -66,7 +66,7 @@ const MAX_LOGGED: usize = 10;
 
 /// The task for one sink and outbox.
 pub(crate) struct Prober {
-    dispatcher: Arc<Dispatcher>,
+    outbox: Arc<OutboxState>,
     sink: Arc<SinkHandle>,
     /// The partitions that the last round found. Locked for a round, so that none overlap.
     known: Mutex<BTreeSet<String>>,
@@ -81,9 +81,9 @@ enum Verdict {
 }
 
 impl Prober {
-    pub(crate) fn new(dispatcher: &Arc<Dispatcher>, sink: &Arc<SinkHandle>) -> Self {
+    pub(crate) fn new(outbox: &Arc<OutboxState>, sink: &Arc<SinkHandle>) -> Self {
         Self {
-            dispatcher: dispatcher.clone(),
+            outbox: outbox.clone(),
             sink: sink.clone(),
             known: Mutex::default(),
             is_clear: AtomicBool::new(false),
@@ -97,18 +97,17 @@ impl Prober {
 
     /// Runs a round every few seconds, until cancelled or no message can wait any more.
     pub(crate) async fn run(self: Arc<Self>, operation: Operation) {
-        let timer = &self.dispatcher.timer;
-        let period = refresh_interval(self.dispatcher.interval);
+        let period = refresh_interval(self.outbox.interval());
 
         // Toa's rows never wait, and without our indexes every round would scan them.
-        let toa = operation.retry(|| self.dispatcher.store.toa_outbox()).await;
+        let toa = operation.retry(|| self.outbox.store().toa_outbox()).await;
         if toa.is_some_and(|toa| !toa.has_our_indexes) {
             self.is_clear.store(true, Ordering::Relaxed);
             return;
         }
 
         loop {
-            let activity = *timer.activity.borrow();
+            let activity = self.outbox.activity();
             let partitions = operation.record(self.run_once().await);
 
             if partitions == Some(0) {
@@ -118,9 +117,7 @@ impl Prober {
                 }
                 // No message begins to wait while the outbox is idle.
                 if activity.is_idle() {
-                    let mut receiver = timer.activity.subscribe();
-                    // Fails only without a sender, which `timer` is.
-                    let _ = receiver.wait_for(|current| *current != activity).await;
+                    self.outbox.wait_activity_change(activity).await;
                 }
             }
 
@@ -133,7 +130,7 @@ impl Prober {
     pub(crate) async fn run_once(&self) -> Result<usize> {
         let mut known = self.known.lock().await;
         let sink = &*self.sink.worker.name;
-        let store = &self.dispatcher.store;
+        let store = self.outbox.store();
         let partitions = store.waiting_partitions(sink, usize::MAX).await?;
 
         self.log_new(&partitions, &known);
@@ -141,7 +138,7 @@ impl Prober {
         self.is_clear.store(known.is_empty(), Ordering::Relaxed);
 
         for partition in &partitions {
-            let owned = self.dispatcher.lanes.lanes().routes_for(&[partition.lane]);
+            let owned = self.outbox.lanes().routes_for(&[partition.lane]);
             if owned.intersects(self.sink.routes) {
                 self.attend(partition).await?;
             }
@@ -160,7 +157,7 @@ impl Prober {
 
         for partition in new.take(MAX_LOGGED) {
             tracing::warn!(
-                outbox = self.dispatcher.store.name(),
+                outbox = self.outbox.name(),
                 sink = &*worker.name,
                 partition,
                 "no queue is bound, messages wait for one; `toa-outbox status` has the details"
@@ -188,16 +185,16 @@ impl Prober {
         if rule == Unrouted::Retry || self.probe(partition, waiting).await? == Verdict::Resume {
             self.update(waiting, Transition::Resume(waiting)).await?;
             // The sink's patterns may have changed while they waited.
-            reassign_backlog(&self.dispatcher, &self.sink).await?;
-            self.dispatcher.timer.wake();
+            reassign_backlog(&self.outbox, &self.sink).await?;
+            self.outbox.wake_pumps();
         }
         Ok(())
     }
 
     /// Applies `transition` to the rows that are `waiting`.
     async fn update(&self, waiting: Waiting<'_>, transition: Transition<'_>) -> Result<()> {
-        let store = &self.dispatcher.store;
-        let registry = &self.dispatcher.registry.registry;
+        let store = self.outbox.store();
+        let registry = self.outbox.registry();
 
         for _ in 0..MAX_BATCHES {
             let rows = any_rows(store.first_ids(RowClass::Waiting(waiting)).await?);
@@ -208,7 +205,7 @@ impl Prober {
                     .await?;
             }
             store.apply_stored(&rows, &transition).await?;
-            self.dispatcher.timer.wake();
+            self.outbox.wake_pumps();
 
             if rows.len() < BATCH_SIZE as usize {
                 break;
@@ -223,7 +220,7 @@ impl Prober {
     /// about the others. They are then resumed too, so that each gets its own outcome.
     async fn probe(&self, partition: &WaitingPartition, waiting: Waiting<'_>) -> Result<Verdict> {
         let ids = std::slice::from_ref(&partition.row);
-        let Some(stored) = self.dispatcher.store.describe(ids).await?.pop() else {
+        let Some(stored) = self.outbox.store().describe(ids).await?.pop() else {
             return Ok(Verdict::Wait);
         };
         let Ok((row, _)) = stored.fetched else {
@@ -258,13 +255,13 @@ impl Prober {
 
     /// Renders the message of `entry` on a local route, which may have another pattern.
     fn render(&self, row: &Arc<Row>, entry: &SkippedDelivery) -> Rendered {
-        let all = &self.dispatcher.routes;
+        let all = self.outbox.routes();
         let name = row.event.name();
         let delivery = entry.route.for_event(name);
         let carriers =
             all.select(|route| carries(&route.id, name) && route.id.for_event(name) == delivery);
 
-        let leases = self.dispatcher.lanes.lanes().leases(row.lane);
+        let leases = self.outbox.lanes().leases(row.lane);
         let leased = leases.iter().find_map(|lease| {
             let route = lease.routes.intersection(carriers).iter().next()?;
             Some((route, lease))
@@ -321,15 +318,15 @@ impl Prober {
     }
 
     async fn record_delivery(&self, row: &Row, routes: Vec<RouteId>) -> Result<()> {
-        let store = &self.dispatcher.store;
-        let snapshot = self.dispatcher.registry.fresh_snapshot().await?;
+        let store = self.outbox.store();
+        let snapshot = self.outbox.registry_cache().fresh_snapshot().await?;
         let updates: Vec<_> = routes
             .into_iter()
             .map(|route| (route, DeliveryUpdate::Delivered))
             .collect();
 
         let transition = Transition::Complete {
-            registry: &snapshot.registered_routes(store.outbox(), &self.dispatcher.routes),
+            registry: &snapshot.registered_routes(store.outbox(), self.outbox.routes()),
             updates: &updates,
         };
         store.apply(&[row.to_ref()], &transition).await.map(drop)

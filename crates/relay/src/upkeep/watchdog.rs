@@ -6,7 +6,7 @@ use toa_outbox_core::{lease::UnhealthySinks, operations::Operations, settings::S
 use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::CancellationToken;
 
-use crate::pipeline::dispatcher::Dispatchers;
+use crate::pipeline::outboxes::Outboxes;
 
 /// Minimum time that writes must stall before lanes are given up. Longer than a MongoDB election.
 const MIN_WRITE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -17,7 +17,7 @@ const MIN_WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A sink is unhealthy if it has been disconnected for two lease periods, or if its delivery
 /// results have been waiting too long to be written to the database.
 pub(crate) async fn run(
-    dispatchers: Dispatchers,
+    outboxes: Outboxes,
     operations: Operations,
     settings: Settings,
     sender: watch::Sender<UnhealthySinks>,
@@ -30,7 +30,7 @@ pub(crate) async fn run(
     // For each sink: its worker, an operation that the health report shows as stalled unless
     // `expect_within` is called again in time, and when the sink was last connected.
     let mut sinks = Vec::new();
-    for worker in dispatchers.workers.iter() {
+    for worker in outboxes.workers().iter() {
         let acquiring = operations.add(format!("acquiring the lease of sink {}", worker.name));
         acquiring.expect_within(two_leases);
         sinks.push((worker, acquiring, Instant::now()));
@@ -41,7 +41,7 @@ pub(crate) async fn run(
         let mut unhealthy = UnhealthySinks::default();
         for (worker, acquiring, ready_at) in &mut sinks {
             // Holding the lease counts as progress, and postpones the stall.
-            if dispatchers.has_lease(&worker.name) {
+            if outboxes.has_lease(&worker.name) {
                 acquiring.expect_within(two_leases);
             }
 

@@ -514,7 +514,7 @@ async fn unattempted_route_wakes_the_pump_before_and_after_the_update() {
         |free| free,
     );
     let mut batch = Batch::default();
-    let mut wakeups = completer.timer.wakeups.subscribe();
+    let mut wakeups = completer.timer.subscribe().wakeups;
 
     completer.enqueue(&mut batch, [partial]);
     assert!(wakeups.borrow_and_update().has_changed());

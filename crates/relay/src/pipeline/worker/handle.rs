@@ -68,6 +68,10 @@ pub(crate) fn names_of(sinks: &[Arc<SinkHandle>]) -> Vec<Arc<str>> {
     sinks.iter().map(|sink| sink.worker.name.clone()).collect()
 }
 
+pub(crate) fn routes_to<'a>(sinks: impl IntoIterator<Item = &'a Arc<SinkHandle>>) -> RouteSet {
+    sinks.into_iter().map(|sink| sink.routes).collect()
+}
+
 impl SinkHandle {
     /// Renders `row` for the routes of `attempts`. Every ordering mode does so here, so user code
     /// that fails or panics on a message does it before the message reaches the driver.

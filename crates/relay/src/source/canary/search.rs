@@ -20,6 +20,7 @@ use super::Candidate;
 use crate::pipeline::{
     dispatcher::Dispatcher,
     in_flight::Attempts,
+    outbox_state::OutboxState,
     sendable::Sendable,
     worker::{RenderedRow, SinkHandle},
 };
@@ -31,6 +32,7 @@ const READ_ROWS: u32 = 100;
 const END_OF_BACKOFFS: i64 = PARKED - 1;
 
 pub(super) struct Search<'a> {
+    outbox: &'a OutboxState,
     dispatcher: &'a Dispatcher,
     sink: &'a SinkHandle,
     /// The lanes that this instance owns for the sink, as of before the reads.
@@ -41,10 +43,12 @@ pub(super) struct Search<'a> {
 
 impl<'a> Search<'a> {
     pub(super) fn new(dispatcher: &'a Dispatcher, sink: &'a SinkHandle) -> Self {
+        let outbox = dispatcher.outbox();
         Self {
+            outbox,
             dispatcher,
             sink,
-            lanes: dispatcher.lanes.restrict(sink.routes).lanes(),
+            lanes: outbox.ownership_of(sink.routes).lanes(),
             blocked_keys: HashSet::new(),
         }
     }
@@ -52,7 +56,7 @@ impl<'a> Search<'a> {
     /// Returns `None` if the owned lanes have no such message, or the request has ended.
     pub(super) async fn run(mut self) -> Result<Option<Candidate>> {
         let worker = &self.sink.worker;
-        let store = &self.dispatcher.store;
+        let store = self.outbox.store();
         // The outboxes take turns, which bounds the memory.
         let _turn = worker.limit.lock_lookup().await;
         let lanes = self.lanes.list();
@@ -71,7 +75,7 @@ impl<'a> Search<'a> {
             order = Order::None;
         }
 
-        let labels = self.dispatcher.labels(self.lanes.routes_for(&lanes));
+        let labels = self.outbox.labels(self.lanes.routes_for(&lanes));
         let limit = ReadLimit::rows(READ_ROWS);
         let routed_rows = store
             .find_due_for_sink(&worker.name, &labels, order, END_OF_BACKOFFS, &lanes, limit)
@@ -111,7 +115,7 @@ impl<'a> Search<'a> {
                 rows.extend(self.to_sendable(row, &remaining));
             }
         }
-        self.dispatcher.route_scheduled(&scheduled).await?;
+        self.outbox.route_scheduled(&scheduled).await?;
 
         rows.sort_by_key(|Sendable { attempts, .. }| {
             let routes = attempts.routes.iter();
@@ -160,11 +164,11 @@ impl<'a> Search<'a> {
             return Ok(None);
         }
 
-        let labels = self.dispatcher.labels(candidate.row.lease.routes);
+        let labels = self.outbox.labels(candidate.row.lease.routes);
         let keys = [sequence.key.clone()];
         let mut batches = self
-            .dispatcher
-            .store
+            .outbox
+            .store()
             .find_sequenced(&self.sink.worker.name, &labels, &keys, 0, READ_ROWS)
             .await?;
 
@@ -200,7 +204,7 @@ impl<'a> Search<'a> {
             RemainingRoutes::All => attempts.routes = lease.routes,
             RemainingRoutes::Only(deliveries) => {
                 for delivery in deliveries.iter().filter(|it| self.may_send(it)) {
-                    if let Some(route) = self.dispatcher.routes.index_of(&delivery.route) {
+                    if let Some(route) = self.outbox.routes().index_of(&delivery.route) {
                         attempts.add_stored(route, delivery);
                     }
                 }
@@ -222,7 +226,7 @@ impl<'a> Search<'a> {
             None => !self.sink.worker.options.order.has_cursor(),
             Some(PARKED) => true,
             // A delivery that has not failed keeps its schedule.
-            Some(due_at) => delivery.error.is_some() || due_at <= self.dispatcher.registry.now(),
+            Some(due_at) => delivery.error.is_some() || due_at <= self.outbox.now(),
         }
     }
 }

@@ -145,7 +145,7 @@ impl Checkpoint {
         cursor.toa_row = cursor.toa_row.take().max(progress.toa_row.take());
         if progress.lost > 0 {
             tracing::error!(
-                outbox = owner.stream.dispatcher.store.name(),
+                outbox = owner.stream.outbox.name(),
                 sink = owner.stream.driver().name(),
                 rows = progress.lost,
                 "rows of Toa were deleted before they were delivered"
@@ -205,7 +205,7 @@ impl Owner<'_> {
     async fn reschedule(&self, rows: &[RowRef]) -> Result<(), StopReason> {
         let stream = self.stream;
         let scheduled = stream.cursors.rows.filter(rows, Unsent::Scheduled).await?;
-        stream.dispatcher.route_scheduled(&scheduled).await?;
+        stream.outbox.route_scheduled(&scheduled).await?;
 
         let routes = stream.route_ids();
         let outstanding = stream
@@ -228,7 +228,7 @@ impl Owner<'_> {
 
         // This comes last, because a new row has no deliveries until it is first completed.
         for route in stream.remote_routes() {
-            stream.dispatcher.store.schedule(rows, &route).await?;
+            stream.outbox.store().schedule(rows, &route).await?;
         }
         Ok(())
     }

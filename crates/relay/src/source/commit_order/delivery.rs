@@ -421,8 +421,8 @@ impl<'a> DeliveryLoop<'a> {
         // waits for them, or has already ended the lease.
         let stream = self.owner.stream;
         let guard = stream
-            .dispatcher
-            .in_flight
+            .outbox
+            .in_flight()
             .track_ordered(stream.sink.routes, request.rows());
         self.owner.check_lease()?;
 
@@ -542,7 +542,7 @@ impl<'a> DeliveryLoop<'a> {
     ) -> Result<bool, StopReason> {
         let stream = self.owner.stream;
         let driver = stream.driver();
-        let interval = stream.dispatcher.interval;
+        let interval = stream.outbox.interval();
 
         // A neighbour that is rejected must be dead-lettered. That is impossible for a row that the
         // Toa framework manages, because the relay cannot write to it.
@@ -634,11 +634,11 @@ impl<'a> DeliveryLoop<'a> {
         stall.retry_at = now + delay;
         // Read the row again at least once per interval, to notice if an operator repairs, discards
         // or deletes it.
-        stall.reload_at = now + delay.min(stream.dispatcher.interval);
+        stall.reload_at = now + delay.min(stream.outbox.interval());
         let row = stall.row.clone();
         let failures = stall.policy.failures;
 
-        let outbox = stream.dispatcher.store.name();
+        let outbox = stream.outbox.name();
         let blockage = format!("ordered delivery from {outbox} is blocked by row {row}: {reason}");
         // The health report lists the blockage for as long as the stall holds this handle.
         stall.blockage = Some(
@@ -702,7 +702,7 @@ impl<'a> DeliveryLoop<'a> {
             // have no row to be written to, and counts a row that Toa manages as lost.
             StoredRow::Deleted => {
                 tracing::warn!(
-                    outbox = stream.dispatcher.store.name(),
+                    outbox = stream.outbox.name(),
                     sink = stream.driver().name(),
                     row = %stall.row,
                     "the row that blocked ordered delivery was deleted, skipping it"
@@ -716,7 +716,7 @@ impl<'a> DeliveryLoop<'a> {
         if is_due {
             stall.retry_at = now;
         }
-        stall.reload_at = stall.retry_at.min(now + stream.dispatcher.interval);
+        stall.reload_at = stall.retry_at.min(now + stream.outbox.interval());
 
         // Drop what an operator has discarded anywhere in the queue. Do so after the reload, so
         // that no discard made before the head was repaired is missed. This also catches the

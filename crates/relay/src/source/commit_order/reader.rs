@@ -49,11 +49,11 @@ impl CommitOrderDelivery {
         let budget = Arc::new(Semaphore::new(MAX_BYTES as usize));
         let options = FeedOptions {
             batch_size: u32::try_from(self.order.batch_size).unwrap_or(u32::MAX),
-            interval: self.dispatcher.interval,
+            interval: self.outbox.interval(),
             routes: self.route_ids(),
             // The sink's registered routes that this instance does not serve.
             remote_routes: &|| self.remote_routes(),
-            now: &|| self.dispatcher.registry.now(),
+            now: &|| self.outbox.now(),
         };
         let mut feed = self.cursors.feed(cursor, options);
 
@@ -126,7 +126,7 @@ impl CommitOrderDelivery {
             // Skip the row: the feed's periodic scan finds it again once it is fixed. A row whose
             // id has an unsupported type (`item.row` is `None`) is always skipped, and for good.
             Err(malformed) if dead_letters || item.row.is_none() => {
-                self.dispatcher.report_malformed(&malformed);
+                self.malformed.report(&malformed);
                 return item;
             }
             Err(malformed) => {
@@ -142,7 +142,7 @@ impl CommitOrderDelivery {
         // Send on the routes that are outstanding, belong to this sink and may select the event. A
         // delivery with a due time (`nextAttemptAt`) is left to the pump.
         let outstanding = self
-            .dispatcher
+            .outbox
             .outstanding(&row, &remaining, |_, due_at| due_at.is_none());
         let matching = self.routes().candidates(&row.event);
         let routes = self.sink.routes.intersection(matching);

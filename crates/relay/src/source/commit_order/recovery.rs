@@ -19,7 +19,7 @@ impl Owner<'_> {
         reason: &str,
     ) -> Result<(), StopReason> {
         let stream = self.stream;
-        let outbox = stream.dispatcher.store.name();
+        let outbox = stream.outbox.name();
         let sink = stream.driver().name();
         let routes = stream.route_ids();
         let pauses = stream.order.pauses_on_order_loss;
@@ -58,7 +58,7 @@ impl Owner<'_> {
             return Ok(());
         }
 
-        let registry = &self.stream.dispatcher.registry;
+        let registry = self.stream.outbox.registry_cache();
         let sink = self.stream.driver().name();
         registry.refresh().await?;
         self.stream.operation.set_error(None);

@@ -9,11 +9,13 @@ use toa_outbox_core::{
     error::Result,
     lease::Lease,
     model::{failure::Reason, row::Sequence},
+    routing::routes::Routes,
     store::{Fetched, row_problem},
 };
 
 use crate::pipeline::{
-    dispatcher::Dispatcher,
+    malformed::MalformedReporter,
+    outbox_state::OutboxState,
     sendable::Sendable,
     sequencer::{self, keys::Found},
 };
@@ -33,13 +35,14 @@ impl Lookup {
     /// Returns a result for each key, and `true` if the lookup ended at a limit.
     pub(super) async fn run(
         &self,
-        dispatcher: &Dispatcher,
+        outbox: &OutboxState,
+        reporter: &MalformedReporter,
         sink: &str,
     ) -> Result<(Vec<Found<Sendable>>, bool)> {
-        let labels = dispatcher.labels(self.lease.routes);
+        let labels = outbox.labels(self.lease.routes);
         let limit = u32::try_from(self.limit).unwrap_or(u32::MAX);
-        let mut batches = dispatcher
-            .store
+        let mut batches = outbox
+            .store()
             .find_sequenced(sink, &labels, &self.keys, self.after, limit)
             .await?;
 
@@ -47,13 +50,13 @@ impl Lookup {
         while results.bytes() < self.max_bytes
             && let Some(mut batch) = batches.next_batch().await?
         {
-            let now = dispatcher.registry.now();
+            let now = outbox.now();
             results.read_bytes += batch.size();
             for fetched in batch.rows() {
                 if results.kept_bytes >= self.max_bytes {
                     break;
                 }
-                results.add(&fetched, &self.lease, dispatcher, now);
+                results.add(&fetched, &self.lease, outbox.routes(), reporter, now);
             }
         }
 
@@ -84,7 +87,14 @@ impl Results {
     ///
     /// A row that is malformed or waits for a retry is not kept, and neither are the key's later
     /// rows. If it is the first, it blocks the key.
-    fn add(&mut self, fetched: &Fetched, lease: &Lease, dispatcher: &Dispatcher, now: i64) {
+    fn add(
+        &mut self,
+        fetched: &Fetched,
+        lease: &Lease,
+        routes: &Routes,
+        reporter: &MalformedReporter,
+        now: i64,
+    ) {
         // Count even the rows that are not kept, to tell whether the query has reached its limit.
         self.rows += 1;
         let sequence = match fetched {
@@ -113,10 +123,10 @@ impl Results {
         let loaded = match fetched {
             Ok((row, remaining)) => {
                 // Fails if none of the row's deliveries to this sink is due at `now`.
-                sequencer::load(row, remaining, number, lease, &dispatcher.routes, now)
+                sequencer::load(row, remaining, number, lease, routes, now)
             }
             Err(malformed) => {
-                dispatcher.report_malformed(malformed);
+                reporter.report(malformed);
                 let problem = Reason::unreadable(&malformed.problem);
                 // Add the row's id to the text, which is reported if the row blocks its key.
                 Err(problem.with_text(row_problem(&malformed.id, &problem)))

@@ -23,13 +23,7 @@ impl DeliveryLoop<'_> {
 
         let stream = self.owner.stream;
         let row = &message.row.id;
-        let claim = Canary::claim(
-            &stream.dispatcher,
-            stream.driver(),
-            id,
-            row,
-            message.label(),
-        );
+        let claim = Canary::claim(&stream.outbox, stream.driver(), id, row, message.label());
         let Some(canary) = claim.await? else {
             return Ok(());
         };
@@ -71,7 +65,7 @@ impl DeliveryLoop<'_> {
         };
 
         let label = head.event_name().unwrap_or_default();
-        match Canary::claim(&stream.dispatcher, stream.driver(), id, &row.id, label).await? {
+        match Canary::claim(&stream.outbox, stream.driver(), id, &row.id, label).await? {
             Some(canary) => canary.finish(&Outcome::Retry(reason.clone())).await,
             None => Ok(()),
         }
