@@ -72,6 +72,14 @@ toa-outbox
 /metrics  Prometheus metrics
 ";
 
+/// The leases of all sinks of this instance.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LeaseState {
+    Held,
+    /// At least one has expired, or was never acquired.
+    Missing,
+}
+
 /// A shared handle to the health state of this process.
 #[derive(Clone)]
 pub(crate) struct Health(Arc<HealthState>);
@@ -119,10 +127,10 @@ impl Health {
     }
 
     /// Records the number of owned lanes, and whether every lease is valid.
-    pub(crate) fn set_lanes(&self, lanes: Option<usize>, has_leases: bool) {
+    pub(crate) fn set_lanes(&self, lanes: Option<usize>, leases: LeaseState) {
         let mut instance = lock(&self.0.instance);
         instance.lanes = lanes;
-        if has_leases {
+        if leases == LeaseState::Held {
             instance.has_leased = true;
         }
     }

@@ -26,7 +26,7 @@ use toa_outbox_relay::{
     pipeline::worker::Workers,
     registry::discovery::{Exclusion, undeclared_outboxes},
     relay::{
-        Relay, ShutdownReport,
+        GaugeScope, Relay, ShutdownReport,
         attach::{
             self, Attacher, PlannedOutbox, PreparedOutboxes,
             discovery::{AttachFailure, Discovery, Found},
@@ -39,7 +39,7 @@ use tokio::time::{sleep, timeout};
 use crate::app::{
     config::Config,
     connect::describe_error,
-    health::Health,
+    health::{Health, LeaseState},
     outboxes::{check_patterns, locate_all},
 };
 
@@ -157,8 +157,13 @@ impl Sidecar {
             // If the registry rejects the order of a sink, name that key in the configuration file.
             .map_err(|error| config.locate_error(error))?;
 
+        let gauge_scope = if has_metrics {
+            GaugeScope::SinksAndOutboxes
+        } else {
+            GaugeScope::Sinks
+        };
         let mut sidecar = Self {
-            relay: Relay::start(&attacher, membership, workers, guard, has_metrics),
+            relay: Relay::start(&attacher, membership, workers, guard, gauge_scope),
             attacher,
             discovery,
             activation,
@@ -275,7 +280,12 @@ impl Sidecar {
         loop {
             assigned.mark_unchanged();
             let lanes = self.relay.max_owned_lanes();
-            self.health.set_lanes(lanes, self.relay.has_leases());
+            let leases = if self.relay.has_leases() {
+                LeaseState::Held
+            } else {
+                LeaseState::Missing
+            };
+            self.health.set_lanes(lanes, leases);
 
             tokio::select! {
                 Ok(()) = assigned.changed() => {}

@@ -28,6 +28,14 @@ const COUNT_INTERVAL_WHEN_FULL: Duration = Duration::from_millis(100);
 /// The time between counts is also at least this multiple of the last count's duration.
 const SLOW_COUNT_FACTOR: u32 = 10;
 
+/// How the backlog limit applies to a write.
+#[derive(Clone, Copy)]
+pub(super) enum LimitMode {
+    Enforce,
+    /// The row counts towards the limit, but is never refused by it.
+    CountOnly,
+}
+
 /// Rejects writes while the estimated backlog is at its limit.
 pub(super) struct BacklogLimiter {
     limit: BacklogLimit,

@@ -35,7 +35,7 @@ use toa_outbox_relay::{
     pipeline::worker::Workers,
     registry::{Author, Registry, RegistrySnapshot},
     relay::{
-        AttachedOutbox, Relay,
+        AttachedOutbox, GaugeScope, Relay,
         attach::{self, Attacher, registration::Activation},
     },
 };
@@ -532,8 +532,7 @@ impl<D> Builder<D> {
             );
         }
 
-        // `false` leaves the backlog totals of the outbox out of the metrics.
-        let relay = Relay::start(&attacher, membership, workers, guard, false);
+        let relay = Relay::start(&attacher, membership, workers, guard, GaugeScope::Sinks);
         Ok(StartedRelay {
             // Attaching starts the delivery. It returns one entry, for our only outbox.
             outbox: relay.attach(prepared.outboxes).swap_remove(0),

@@ -44,7 +44,7 @@ use tokio::sync::OnceCell;
 use tokio_util::sync::DropGuard;
 
 use super::{
-    backlog::BacklogLimiter,
+    backlog::{BacklogLimiter, LimitMode},
     event::{Content, Event, trace_and_redact},
     health::HealthReport,
     key::ordering_key,
@@ -155,7 +155,7 @@ impl Outbox {
             return Ok(None);
         }
 
-        self.write_row(session, event.into(), RowId::new(), false)
+        self.write_row(session, event.into(), RowId::new(), LimitMode::Enforce)
             .await
             .map(Some)
     }
@@ -341,14 +341,12 @@ impl Outbox {
 
     /// Inserts the row for `event` in the session's transaction, using `id` unless the event has
     /// its own. Returns the existing row if the same event was already written under its own id.
-    ///
-    /// With `bypass_limit`, the row counts towards the backlog limit but is never refused by it.
     async fn write_row(
         &self,
         session: &mut ClientSession,
         event: Event,
         id: RowId,
-        bypass_limit: bool,
+        limit_mode: LimitMode,
     ) -> Result<StagedRow> {
         if let Mode::Relayed(relay, _) = &self.inner.mode {
             // If the relay has crashed, this logs it. The write goes ahead, because another
@@ -380,10 +378,11 @@ impl Outbox {
             ));
         }
 
-        match &self.inner.limiter {
-            Some(limiter) if bypass_limit => limiter.record(size),
-            Some(limiter) => limiter.admit(size).await?,
-            None => {}
+        if let Some(limiter) = &self.inner.limiter {
+            match limit_mode {
+                LimitMode::Enforce => limiter.admit(size).await?,
+                LimitMode::CountOnly => limiter.record(size),
+            }
         }
 
         // Take the real number. The key also determines the lane, so that one instance gets all of

@@ -37,6 +37,14 @@ pub trait SqlDatabase: SqlDriver {}
 
 impl<DB: SqlDriver> SqlDatabase for DB {}
 
+#[derive(PartialEq, Eq)]
+enum Role {
+    /// Also delivers the rows, if there is a sink.
+    Relay,
+    /// Only inserts rows.
+    Writer,
+}
+
 /// Writes [named events](Event::named) to a SQL table, and relays them to its sinks.
 ///
 /// The table is the component's [outbox](Component::outbox): by default the one that has its name,
@@ -110,12 +118,11 @@ impl<DB: SqlDatabase> Builder<Pool<DB>> {
     ///   [`Settings::auto_migrate`] is off, or if the SQLite file has another relay.
     /// - [`Error::Store`] if the database is unreachable or the user lacks a privilege.
     pub async fn open(self) -> Result<SqlOutbox<DB>> {
-        self.open_with(true).await
+        self.open_as(Role::Relay).await
     }
 
-    /// Opens the outbox, and creates its table if `auto_migrate` is set. Starts a relay if
-    /// `with_relay` is set and there is a sink; otherwise the outbox only inserts rows.
-    async fn open_with(mut self, with_relay: bool) -> Result<SqlOutbox<DB>> {
+    /// Opens the outbox, and creates its table if `auto_migrate` is set.
+    async fn open_as(mut self, role: Role) -> Result<SqlOutbox<DB>> {
         let mut schema = None;
         if self.component.names_outbox() {
             // A configured table name may be `schema.table`. Split it, because the registry is in
@@ -136,7 +143,8 @@ impl<DB: SqlDatabase> Builder<Pool<DB>> {
         // routes are built again.
         let snapshot = self.locate(&database).await?;
         let routes = self.routes()?;
-        let has_relay = with_relay && !routes.list.is_empty() && !self.detect_missing_sink(&routes);
+        let has_relay =
+            role == Role::Relay && !routes.list.is_empty() && !self.detect_missing_sink(&routes);
 
         let table = self.component.outbox_name();
         let options = StoreOptions {
@@ -239,7 +247,7 @@ impl<DB: SqlDatabase> SqlOutbox<DB> {
     /// See [`open`](Self::open).
     pub async fn writer(pool: &Pool<DB>, component: Component, settings: Settings) -> Result<Self> {
         Self::builder(pool, component, settings)
-            .open_with(false)
+            .open_as(Role::Writer)
             .await
     }
 

@@ -102,6 +102,7 @@ use attach::{Attacher, PlannedOutbox};
 use polls::Polls;
 use supervisor::{Supervisor, Task};
 
+pub use crate::upkeep::gauges::GaugeScope;
 pub use outbox::AttachedOutbox;
 pub use supervisor::ShutdownReport;
 
@@ -129,8 +130,7 @@ pub struct Relay {
     /// Notified when the change stream of a discovering relay sees a row in an unknown outbox.
     new_outbox: Arc<Notify>,
     role: RelayRole,
-    /// Whether the gauges include the totals of each outbox.
-    with_backlog: bool,
+    gauge_scope: GaugeScope,
     /// The issues that only the rows show, which the gauges keep up to date.
     row_issues: Arc<Mutex<Vec<Issue>>>,
     first_attach: Once,
@@ -156,13 +156,13 @@ impl Relay {
     /// outbox is [attached](Self::attach).
     ///
     /// `guard` excludes other relays if the database supports only one, and is held until the relay
-    /// has finished. `with_backlog` enables the gauges that count the rows of each outbox.
+    /// has finished.
     pub fn start(
         attacher: &Attacher,
         membership: Membership,
         workers: Workers,
         guard: RelayGuard,
-        with_backlog: bool,
+        gauge_scope: GaugeScope,
     ) -> Self {
         metrics::describe();
 
@@ -201,7 +201,7 @@ impl Relay {
             operations,
             new_outbox: Arc::default(),
             role: attacher.role,
-            with_backlog,
+            gauge_scope,
             row_issues: Arc::default(),
             first_attach: Once::new(),
             stats: workers.stats,
@@ -333,7 +333,7 @@ impl Relay {
         // Sinks with a cursor read their own stream, so they get a dispatcher only for retries.
         let (ordered, sinks) = sinks
             .into_iter()
-            .partition(|sink| sink.worker.options.order.has_cursor());
+            .partition(|sink| sink.options().order.has_cursor());
         let dispatcher = Dispatcher::new(&outbox, sinks);
         let ordered = Dispatcher::new(&outbox, ordered);
         let polls = self.start_sources(&dispatcher, &ordered, ReadSize::new(&self.settings, total));
@@ -359,16 +359,9 @@ impl Relay {
                 continue;
             }
 
-            sinks.push(Arc::new(SinkHandle {
-                worker: worker.clone(),
-                all_routes: routes.clone(),
-                routes: sink_routes,
-                metrics,
-                completions: completions.clone(),
-                sequencer: worker.add_sequencer(store.name(), self.settings.interval),
-                rereads: Default::default(),
-                unrecorded: Default::default(),
-            }));
+            let sink = SinkHandle::new(worker, routes, sink_routes, metrics, completions.clone())
+                .with_sequencer(store.name(), self.settings.interval);
+            sinks.push(Arc::new(sink));
         }
         sinks
     }
@@ -505,7 +498,7 @@ impl Relay {
         let store = outbox.store();
         let operation = self.operations.add_for_sink(
             format!("looking after waiting messages in {}", store.name()),
-            &sink.worker.name,
+            sink.name(),
             IssueScope::Maintenance(Some(store.outbox().to_owned())),
         );
 
@@ -584,7 +577,7 @@ impl Relay {
             &self.stats,
             &self.operations,
             self.settings.interval,
-            self.with_backlog,
+            self.gauge_scope,
             &self.row_issues,
         );
         self.spawn_cancellable(gauges.run(self.leases.assigned()));

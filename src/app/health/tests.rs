@@ -14,9 +14,14 @@ struct FakeBroker {
 }
 
 impl FakeBroker {
-    fn set(&self, is_ready: bool, issue: Option<&'static str>) {
-        self.is_ready.send_replace(is_ready);
+    fn connect(&self, issue: Option<&'static str>) {
+        self.is_ready.send_replace(true);
         self.issue.send_replace(issue);
+    }
+
+    fn block(&self, issue: &'static str) {
+        self.is_ready.send_replace(false);
+        self.issue.send_replace(Some(issue));
     }
 }
 
@@ -87,10 +92,10 @@ impl TestServer {
         server
             .brokers
             .iter()
-            .for_each(|broker| broker.set(true, None));
+            .for_each(|broker| broker.connect(None));
         server.health.set_database(Ok(()));
         server.health.set_active();
-        server.health.set_lanes(Some(128), true);
+        server.health.set_lanes(Some(128), LeaseState::Held);
         server
     }
 
@@ -137,7 +142,7 @@ async fn not_ready_until_sinks_are_active_and_leased() {
     server
         .brokers
         .iter()
-        .for_each(|broker| broker.set(true, None));
+        .for_each(|broker| broker.connect(None));
     server.health.set_database(Ok(()));
 
     let (status, response) = server.get("/readyz").await;
@@ -145,21 +150,21 @@ async fn not_ready_until_sinks_are_active_and_leased() {
     assert!(response.contains("sinks: failed: "), "{response}");
 
     server.health.set_active();
-    server.health.set_lanes(Some(0), false);
+    server.health.set_lanes(Some(0), LeaseState::Missing);
     let (status, response) = server.get("/readyz").await;
     assert!(
         status == 503 && response.contains("lanes: failed: "),
         "{response}"
     );
 
-    server.health.set_lanes(Some(128), true);
+    server.health.set_lanes(Some(128), LeaseState::Held);
     assert_eq!(server.get("/readyz").await.0, 200);
 }
 
 #[tokio::test]
 async fn ready_without_owning_lanes() {
     let server = TestServer::healthy().await;
-    server.health.set_lanes(Some(0), true);
+    server.health.set_lanes(Some(0), LeaseState::Held);
 
     let (status, response) = server.get("/readyz").await;
     assert_eq!(status, 200);
@@ -179,12 +184,12 @@ async fn not_ready_during_outage_or_drain() {
     let server = TestServer::healthy().await;
 
     for (broker, name) in server.brokers.iter().zip(["amqp", "second"]) {
-        broker.set(false, Some("low on memory"));
+        broker.block("low on memory");
         let (status, response) = server.get("/readyz").await;
         let expected = format!("sink {name}: failed: not connected or not writable: see the log");
         assert!(!response.contains("low on memory"), "{response}");
         assert!(status == 503 && response.contains(&expected), "{response}");
-        broker.set(true, None);
+        broker.connect(None);
     }
 
     server.health.set_database(Err("no primary".into()));
@@ -208,7 +213,7 @@ async fn sink_issue_warns_but_stays_ready() {
     let server = TestServer::healthy().await;
     assert!(!server.get("/readyz").await.1.contains("warning"));
 
-    server.brokers[1].set(true, Some("tea.pots: rejected by a queue"));
+    server.brokers[1].connect(Some("tea.pots: rejected by a queue"));
     let (status, response) = server.get("/readyz").await;
     let expected =
         "sink second: warning: deliveries fail: see the log, or run `toa-outbox status`\n";
@@ -248,7 +253,7 @@ async fn readiness_names_what_fails_but_quotes_no_error() {
     cleaning.fail(&Error::unsupported("shop", "anna"), "");
     let unattached = "cannot attach shop.cups: duplicate key anna".to_owned();
     server.health.set_outboxes(1, &[unattached]);
-    server.brokers[0].set(true, Some("anna"));
+    server.brokers[0].connect(Some("anna"));
 
     for accept in [TEXT, JSON] {
         let request = format!("GET /readyz HTTP/1.1\r\nAccept: {accept}\r\n");
@@ -282,7 +287,7 @@ async fn liveness_fails_and_names_dead_task() {
 #[tokio::test]
 async fn checks_are_json_when_accepted() {
     let server = TestServer::healthy().await;
-    server.health.set_lanes(Some(64), true);
+    server.health.set_lanes(Some(64), LeaseState::Held);
 
     let (_, response) = server
         .request("GET /readyz HTTP/1.1\r\nAccept: application/json\r\n")

@@ -24,7 +24,7 @@ use tokio::sync::{OnceCell, watch};
 
 use super::Builder;
 use crate::client::{
-    backlog::BacklogLimiter,
+    backlog::{BacklogLimiter, LimitMode},
     dedup::dedup_key,
     inbox::Inbox,
     outbox::{Inner, Mode, Outbox, Transaction, commit::transient_label},
@@ -178,7 +178,7 @@ impl Builder<Database> {
                         has_run.store(true, Relaxed);
                         // Let the handler emit even at the backlog limit. Otherwise a full backlog
                         // would fail the very deliveries that drain it.
-                        tx.bypass_limit = true;
+                        tx.limit_mode = LimitMode::CountOnly;
                         handler(tx, message.clone()).await
                     }
                 };

@@ -22,6 +22,7 @@ use super::{
     Mode, Outbox, StagedRow,
     commit::{Session, TransactionContext, run_transaction, start_session},
 };
+use crate::client::backlog::LimitMode;
 use crate::client::event::{Cancellation, Event};
 use toa_outbox_mongodb::error::standalone_error;
 
@@ -33,8 +34,9 @@ pub struct Transaction {
     row_ids: Vec<RowId>,
     /// Events emitted in the current attempt.
     emitted: usize,
-    /// Set for `consume_once` handlers, which must be able to emit for a full backlog to drain.
-    pub(in crate::client) bypass_limit: bool,
+    /// Only `consume_once` handlers may exceed the limit, because a full backlog cannot drain
+    /// unless they finish.
+    pub(in crate::client) limit_mode: LimitMode,
     /// Events for outboxes that have no sink. One may be registered before the commit.
     unwritten: Vec<(Outbox, Event, RowId)>,
     staged: Vec<(Outbox, StagedRow)>,
@@ -194,7 +196,7 @@ impl Transaction {
 
             let (outbox, event, id) = self.unwritten.remove(index);
             let staged = outbox
-                .write_row(&mut self.session, event, id, self.bypass_limit)
+                .write_row(&mut self.session, event, id, self.limit_mode)
                 .await?;
             self.staged.push((outbox, staged));
         }
@@ -273,9 +275,7 @@ impl Outbox {
             // events of the current attempt.
             row_ids: Vec::new(),
             emitted: 0,
-            // Only `consume_once` handlers may exceed the backlog limit, because the backlog cannot
-            // drain unless they finish.
-            bypass_limit: false,
+            limit_mode: LimitMode::Enforce,
             // Events that have no row yet, because their outbox has no sink.
             unwritten: Vec::new(),
             staged: Vec::new(),

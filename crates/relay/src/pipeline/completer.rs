@@ -51,7 +51,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    completion::{Ack, Completion, EventKey, RowOutcome},
+    completion::{Ack, Completion, EventKey, RowOutcome, Written},
     in_flight::{Attempts, InFlight},
     pump_timer::PumpTimer,
     worker::SinkHandle,
@@ -542,14 +542,14 @@ fn acknowledge(completions: Vec<Completion>, refused: &Refused) -> Vec<Rejected>
             if let Some(ack) = &completion.ack
                 && !completion.follows_rejection()
             {
-                ack.record(completion.written(false));
+                ack.record(completion.written());
             }
             continue;
         };
 
         // A sender that keeps an order waits for any other rejection to end.
         if is_oversized && let Some(ack) = &completion.ack {
-            ack.record(completion.written(true));
+            ack.record(Written::Refused);
             // The retry gets an ack that nobody awaits, so that it still holds no claim.
             completion.ack = Some(Ack::new(1).0);
         }

@@ -194,13 +194,12 @@ impl Completion {
         outstanding.union(self.unreported)
     }
 
-    pub(super) fn written(&self, is_refused: bool) -> Written {
+    /// Returns the state of the row once the server has accepted this update.
+    pub(super) fn written(&self) -> Written {
         let dead = self
             .outcome
             .failed_routes(|update| matches!(update, DeliveryUpdate::Dead { .. }));
-        if is_refused {
-            Written::Refused
-        } else if self.outstanding().difference(dead).is_empty() {
+        if self.outstanding().difference(dead).is_empty() {
             Written::Finished
         } else {
             Written::Outstanding
@@ -380,8 +379,7 @@ pub(super) mod tests {
             (failed(), Written::Outstanding, false),
         ] {
             let completion = completion("a", &[(0, Delivered), (1, update)]);
-            assert_eq!(completion.written(false), written);
-            assert_eq!(completion.written(true), Written::Refused);
+            assert_eq!(completion.written(), written);
             assert_eq!(completion.finishes(RouteSet::all()), finishes);
             assert!(!completion.finishes(RouteSet::single(2)));
         }
@@ -408,12 +406,12 @@ pub(super) mod tests {
         let mut last = completion("a", &[(0, Delivered)]);
         last.attempts.routes.insert(1);
         let mut first = last.split(RouteSet::single(1));
-        assert_eq!(first.written(false), Written::Outstanding);
+        assert_eq!(first.written(), Written::Outstanding);
 
         last.record(1, Some(Delivered));
         first.outcome.by_writer = true;
         first.merge(last);
-        assert_eq!(first.written(false), Written::Finished);
+        assert_eq!(first.written(), Written::Finished);
         assert!(!first.outcome.by_writer);
     }
 

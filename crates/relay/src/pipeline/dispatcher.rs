@@ -24,11 +24,11 @@ use toa_outbox_core::{
     model::row::Row,
     routing::routes::RouteSet,
     store::{Fetched, RemainingRoutes},
-    util::lock::lock,
 };
 
 use super::{
-    in_flight::{Attempts, Claims, Source},
+    in_flight::{Attempts, Claimant, Claims, Source},
+    limit::PermitKind,
     malformed::MalformedReporter,
     outbox_state::OutboxState,
     sendable::Sendable,
@@ -36,7 +36,7 @@ use super::{
         self, Sequencer,
         keys::{Keys, Offer},
     },
-    worker::{JobBuilder, SinkHandle, Worker, routes_to},
+    worker::{JobBuilder, SinkHandle, routes_to},
 };
 
 /// How often to recheck which sinks are available while waiting for capacity.
@@ -102,8 +102,8 @@ struct Intake<'a> {
 impl Intake<'_> {
     /// Adds the sink's share of the `free` routes to the job if there is room, and returns it.
     fn admit(&mut self, candidate: &Candidate, free: RouteSet) -> RouteSet {
-        let routes = self.job.sink.routes.intersection(free);
-        if !self.is_available || !self.job.admission.has_room() {
+        let routes = self.job.sink().routes.intersection(free);
+        if !self.is_available || !self.job.has_room() {
             return RouteSet::default();
         }
         let Some(lease) = candidate.lease_for(routes) else {
@@ -124,12 +124,12 @@ impl Intake<'_> {
 fn is_ready(intakes: &[Intake<'_>], candidate: &Candidate) -> bool {
     let mut has_room = false;
     for Intake { keys, job, .. } in intakes.iter().filter(|intake| intake.is_available) {
-        if let (Some(keys), Some(key)) = (keys, candidate.key_for(job.sink)) {
+        if let (Some(keys), Some(key)) = (keys, candidate.key_for(job.sink())) {
             has_room = has_room || keys.is_ready(key);
-        } else if candidate.lease_for(job.sink.routes).is_some() {
-            if job.admission.has_room() {
+        } else if candidate.lease_for(job.sink().routes).is_some() {
+            if job.has_room() {
                 has_room = true;
-            } else if !job.admission.is_slow() {
+            } else if !job.is_slow() {
                 // The source waits for a fast sink that is full.
                 return false;
             }
@@ -197,8 +197,8 @@ impl Dispatcher {
     pub(crate) fn forget_reads(&self) {
         self.outbox.in_flight().expire_reads();
         for sequencer in self.sequencers() {
-            lock(&sequencer.keys).forget_rows();
-            sequencer.offered.notify_one();
+            sequencer.lock_keys().forget_rows();
+            sequencer.wake_task();
         }
     }
 
@@ -208,11 +208,11 @@ impl Dispatcher {
             if let Some(sequencer) = &sink.sequencer {
                 self.offer(
                     sink,
-                    &mut lock(&sequencer.keys),
+                    &mut sequencer.lock_keys(),
                     candidate,
                     Source::Listener,
                 );
-                sequencer.offered.notify_one();
+                sequencer.wake_task();
             }
         }
     }
@@ -281,19 +281,20 @@ impl Dispatcher {
     /// Each sink gets one job, with the routes that are not already in flight and that it has room
     /// for. A key-ordered sink gets a numbered row through its sequencer instead.
     pub(crate) fn dispatch(&self, candidates: &[Candidate], source: Source<'_>) -> usize {
-        // Polled rows are backlog, which may use only part of a worker's permits. The rest is
-        // reserved for fresh rows, so that a backlog does not delay them.
-        let is_fresh = !matches!(source, Source::Pump(_));
+        let kind = match source {
+            Source::Commit | Source::Listener => PermitKind::Fresh,
+            Source::Pump(_) => PermitKind::Backlog,
+        };
         let mut intakes: Vec<_> = self
             .sinks
             .iter()
             .map(|sink| Intake {
-                is_available: sink.worker.driver.is_available(),
+                is_available: sink.is_available(),
                 keys: sink
                     .sequencer
                     .as_ref()
-                    .map(|sequencer| lock(&sequencer.keys)),
-                job: JobBuilder::new(sink, is_fresh),
+                    .map(|sequencer| sequencer.lock_keys()),
+                job: JobBuilder::new(sink, kind),
             })
             .collect();
         let mut claims = self.outbox.in_flight().lock();
@@ -320,7 +321,7 @@ impl Dispatcher {
             job.send();
         }
         for sequencer in self.sequencers() {
-            sequencer.offered.notify_one();
+            sequencer.wake_task();
         }
         count
     }
@@ -338,7 +339,7 @@ impl Dispatcher {
         let mut routes = candidate.attempts.routes;
         for Intake { keys, job, .. } in intakes.iter_mut() {
             if let Some(keys) = keys {
-                routes = routes.difference(self.offer(job.sink, keys, candidate, source));
+                routes = routes.difference(self.offer(job.sink(), keys, candidate, source));
             }
         }
         if routes.is_empty() {
@@ -346,19 +347,27 @@ impl Dispatcher {
         }
 
         let attempts = candidate.attempts.restrict(routes);
-        // Whether the row is sent as the owner of its lane, rather than as its writer. A rebalance
-        // has to wait for such rows before it hands the lane over.
-        let leased = candidate.leases.iter().any(|lease| !lease.by_writer);
+        let claimant = if candidate.leases.iter().all(|lease| lease.by_writer) {
+            Claimant::Writer
+        } else {
+            Claimant::LaneOwner
+        };
         // `claim` calls the closure with the routes that are neither in flight nor recently
         // completed. If there are none, it does not call it, and the row is a duplicate.
         let mut is_duplicate = true;
-        claims.claim(&candidate.row.to_ref(), &attempts, source, leased, |free| {
-            is_duplicate = false;
-            intakes
-                .iter_mut()
-                .map(|intake| intake.admit(candidate, free))
-                .collect()
-        });
+        claims.claim(
+            &candidate.row.to_ref(),
+            &attempts,
+            source,
+            claimant,
+            |free| {
+                is_duplicate = false;
+                intakes
+                    .iter_mut()
+                    .map(|intake| intake.admit(candidate, free))
+                    .collect()
+            },
+        );
 
         if is_duplicate {
             for sink in self.sinks_for(routes) {
@@ -385,18 +394,17 @@ impl Dispatcher {
 
         loop {
             // Give each full worker a moment, so that fast sinks all get the row from this read.
-            // `false`, here and below, asks for a backlog permit, not one reserved for fresh rows.
-            if self.any_permit_soon(routes, false).await {
+            if self.any_permit_soon(routes, PermitKind::Backlog).await {
                 return true;
             }
 
             // Every worker is full, so wait for the first worker or sequencer that has room.
             let mut waits: Vec<_> = self
-                .available_workers(routes)
-                .map(|worker| worker.limit.ready(false).boxed())
+                .available_sinks(routes)
+                .map(|sink| sink.limit().ready(PermitKind::Backlog).boxed())
                 .collect();
             for &(sink, sequencer, key) in &sequencers {
-                if sink.worker.driver.is_available() {
+                if sink.is_available() {
                     waits.push(sequencer.wait_until(|keys| keys.is_ready(key)).boxed());
                 }
             }
@@ -417,15 +425,16 @@ impl Dispatcher {
     /// Returns `true` if a worker has capacity for a streamed row. Waits only briefly, because the
     /// change listener also serves other outboxes. Cancel safe.
     pub(crate) async fn has_capacity_soon(&self, routes: RouteSet) -> bool {
-        self.outbox.in_flight().has_capacity() && self.any_permit_soon(routes, true).await
+        self.outbox.in_flight().has_capacity()
+            && self.any_permit_soon(routes, PermitKind::Fresh).await
     }
 
     /// Returns `true` if any available worker has a free permit. Waits briefly for each of them, so
     /// that they receive a row together.
-    async fn any_permit_soon(&self, routes: RouteSet, is_new: bool) -> bool {
+    async fn any_permit_soon(&self, routes: RouteSet, kind: PermitKind) -> bool {
         let mut has_permit = false;
-        for worker in self.available_workers(routes) {
-            if worker.limit.wait_briefly(is_new).await {
+        for sink in self.available_sinks(routes) {
+            if sink.limit().wait_briefly(kind).await {
                 has_permit = true;
             }
         }
@@ -434,13 +443,11 @@ impl Dispatcher {
 
     /// Returns `true` if a sink that one of `routes` leads to is available.
     pub(crate) fn has_available_sink(&self, routes: RouteSet) -> bool {
-        self.available_workers(routes).next().is_some()
+        self.available_sinks(routes).next().is_some()
     }
 
-    fn available_workers(&self, routes: RouteSet) -> impl Iterator<Item = &Worker> + Send {
-        self.sinks_for(routes)
-            .map(|sink| &*sink.worker)
-            .filter(|worker| worker.driver.is_available())
+    fn available_sinks(&self, routes: RouteSet) -> impl Iterator<Item = &Arc<SinkHandle>> + Send {
+        self.sinks_for(routes).filter(|sink| sink.is_available())
     }
 
     fn sinks_for(&self, routes: RouteSet) -> impl Iterator<Item = &Arc<SinkHandle>> {

@@ -120,7 +120,7 @@ pub struct Driver {
     /// Signalled by each abort.
     aborts: watch::Sender<()>,
     /// Signalled when there are [`unstored_consumers`](Self::unstored_consumers).
-    pub(crate) consumer_found: Notify,
+    consumer_found: Notify,
     stats: StatsCollector,
 }
 

@@ -401,6 +401,15 @@ impl InFlight {
     }
 }
 
+/// The role that entitles this instance to send a row.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Claimant {
+    /// A rebalance has to wait for such a row before it hands the lane over.
+    LaneOwner,
+    /// The row's `pending` time keeps the lane's owner away.
+    Writer,
+}
+
 pub(crate) struct Claims<'a> {
     state: MutexGuard<'a, State>,
     changed: &'a Notify,
@@ -416,7 +425,7 @@ impl Claims<'_> {
         id: &RowRef,
         attempts: &Attempts,
         source: Source<'_>,
-        leased: bool,
+        claimant: Claimant,
         acquire: impl FnOnce(RouteSet) -> RouteSet,
     ) -> RouteSet {
         let free = self.state.free_routes(id, attempts, source);
@@ -432,7 +441,7 @@ impl Claims<'_> {
         let entry = rows.entry(id.clone()).or_default();
         counts.track(entry, |entry| {
             entry.sending = entry.sending.union(claimed);
-            entry.leased |= leased;
+            entry.leased |= claimant == Claimant::LaneOwner;
             entry.is_streamed |= matches!(source, Source::Listener);
             entry.is_polled = matches!(source, Source::Pump(_));
         });

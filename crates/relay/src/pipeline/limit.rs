@@ -29,6 +29,16 @@ pub(super) const WAIT_REFILL: Duration = Duration::from_micros(250);
 /// does not block the sink.
 const MIN_ROWS: usize = 2;
 
+/// The part of a sink's capacity that a row may use.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum PermitKind {
+    /// For a row that was just committed, which may use all of it.
+    Fresh,
+    /// For a row that was read from the outbox. A backlog may not use the capacity that is reserved
+    /// for fresh rows, so that it does not delay them.
+    Backlog,
+}
+
 /// The capacity that all sources share to deliver to a sink.
 pub(crate) struct InFlightLimit {
     shared: Arc<Shared>,
@@ -61,14 +71,14 @@ pub(crate) struct Usage {
 pub(crate) struct Admission<'a> {
     shared: &'a Arc<Shared>,
     state: MutexGuard<'a, State>,
-    is_fresh: bool,
+    kind: PermitKind,
     usage: Usage,
 }
 
 /// A permit for some in-flight rows, released on drop.
 pub(crate) struct Permit {
     shared: Arc<Shared>,
-    is_fresh: bool,
+    kind: PermitKind,
     usage: Usage,
 }
 
@@ -100,20 +110,20 @@ impl InFlightLimit {
     }
 
     /// Locks the limit. No permit of the sink may be resized or dropped meanwhile.
-    pub(crate) fn lock(&self, is_fresh: bool) -> Admission<'_> {
+    pub(crate) fn lock(&self, kind: PermitKind) -> Admission<'_> {
         Admission {
             shared: &self.shared,
             state: lock(&self.shared.state),
-            is_fresh,
+            kind,
             usage: Usage::default(),
         }
     }
 
     /// Returns `true` if a permit is available now or within the wait budget. Cancel safe.
-    pub(crate) async fn wait_briefly(&self, is_fresh: bool) -> bool {
+    pub(crate) async fn wait_briefly(&self, kind: PermitKind) -> bool {
         let budget = {
             let state = lock(&self.shared.state);
-            if state.admits(is_fresh) {
+            if state.admits(kind) {
                 return true;
             }
             state.wait_budget
@@ -123,7 +133,7 @@ impl InFlightLimit {
         }
 
         let start = Instant::now();
-        let result = tokio::time::timeout(budget, self.ready(is_fresh)).await;
+        let result = tokio::time::timeout(budget, self.ready(kind)).await;
 
         let mut state = lock(&self.shared.state);
         state.wait_budget = match result {
@@ -134,11 +144,11 @@ impl InFlightLimit {
     }
 
     /// Waits until a permit is available, without taking it. Cancel safe.
-    pub(crate) async fn ready(&self, is_fresh: bool) {
+    pub(crate) async fn ready(&self, kind: PermitKind) {
         loop {
             // Create the future before checking, so that no notification is missed.
             let released = self.shared.released.notified();
-            if lock(&self.shared.state).admits(is_fresh) {
+            if lock(&self.shared.state).admits(kind) {
                 return;
             }
             released.await;
@@ -159,7 +169,7 @@ impl InFlightLimit {
 }
 
 impl State {
-    fn admits(&self, is_fresh: bool) -> bool {
+    fn admits(&self, kind: PermitKind) -> bool {
         let Self {
             capacity,
             total,
@@ -169,6 +179,7 @@ impl State {
 
         let backlog_rows = (capacity.rows * 3 / 4).max(1);
         let backlog_bytes = capacity.bytes / 4 * 3;
+        let is_fresh = kind == PermitKind::Fresh;
         let has_bytes = if is_fresh {
             // The backlog's excess must not use up the reserve.
             total.bytes - backlog.bytes.saturating_sub(backlog_bytes) < capacity.bytes
@@ -185,9 +196,9 @@ impl State {
     }
 
     /// Replaces the usage `from` with `to`.
-    fn replace(&mut self, is_fresh: bool, from: Usage, to: Usage) {
+    fn replace(&mut self, kind: PermitKind, from: Usage, to: Usage) {
         self.total.replace(from, to);
-        if !is_fresh {
+        if kind == PermitKind::Backlog {
             self.backlog.replace(from, to);
         }
     }
@@ -207,7 +218,7 @@ impl Usage {
 
 impl Admission<'_> {
     pub(crate) fn has_room(&self) -> bool {
-        self.state.admits(self.is_fresh)
+        self.state.admits(self.kind)
     }
 
     /// Returns `true` if sources skip the sink rather than [wait](InFlightLimit::wait_briefly).
@@ -224,14 +235,14 @@ impl Admission<'_> {
         let before = self.usage;
         self.usage.rows += 1;
         self.usage.bytes += bytes;
-        self.state.replace(self.is_fresh, before, self.usage);
+        self.state.replace(self.kind, before, self.usage);
     }
 
     /// Returns the permit for the admitted rows, which nothing else releases.
     pub(super) fn into_permit(self) -> Permit {
         Permit {
             shared: self.shared.clone(),
-            is_fresh: self.is_fresh,
+            kind: self.kind,
             usage: self.usage,
         }
     }
@@ -245,8 +256,8 @@ impl Permit {
     pub(crate) fn resize(&mut self, usage: Usage) {
         let mut state = lock(&self.shared.state);
         // A limit that admits polled rows also admits fresh ones, so nothing is waiting for it.
-        let was_full = !state.admits(false);
-        state.replace(self.is_fresh, self.usage, usage);
+        let was_full = !state.admits(PermitKind::Backlog);
+        state.replace(self.kind, self.usage, usage);
         self.usage = usage;
         drop(state);
 
@@ -278,9 +289,9 @@ mod tests {
     }
 
     /// Admits rows until the limit is full, with a permit for each.
-    fn fill(limit: &InFlightLimit, is_fresh: bool, bytes: usize) -> Vec<Permit> {
+    fn fill(limit: &InFlightLimit, kind: PermitKind, bytes: usize) -> Vec<Permit> {
         let permits = std::iter::from_fn(|| {
-            let mut admission = Some(limit.lock(is_fresh)).filter(Admission::has_room)?;
+            let mut admission = Some(limit.lock(kind)).filter(Admission::has_room)?;
             admission.admit(bytes);
             Some(admission.into_permit())
         });
@@ -292,7 +303,8 @@ mod tests {
         // The bytes per row, and the polled and fresh rows that are admitted.
         for (bytes, polled, fresh) in [(1, 75, 25), (50, 15, 5), (200, 4, 2), (5000, 2, 1)] {
             let limit = limit(100, 1000);
-            let permits = [false, true].map(|is_fresh| fill(&limit, is_fresh, bytes));
+            let permits =
+                [PermitKind::Backlog, PermitKind::Fresh].map(|kind| fill(&limit, kind, bytes));
             assert_eq!(permits.map(|it| it.len()), [polled, fresh], "{bytes}");
         }
     }
@@ -300,8 +312,8 @@ mod tests {
     #[test]
     fn resize_and_drop_wake_waiters() {
         let limit = limit(100, 1000);
-        let mut permits = fill(&limit, false, 250);
-        let mut ready = Box::pin(limit.ready(false));
+        let mut permits = fill(&limit, PermitKind::Backlog, 250);
+        let mut ready = Box::pin(limit.ready(PermitKind::Backlog));
         assert!((&mut ready).now_or_never().is_none());
 
         permits[0].resize(Usage { rows: 1, bytes: 10 });
@@ -311,7 +323,7 @@ mod tests {
             rows: 1,
             bytes: 900,
         });
-        let mut ready = Box::pin(limit.ready(false));
+        let mut ready = Box::pin(limit.ready(PermitKind::Backlog));
         assert!((&mut ready).now_or_never().is_none());
 
         permits.remove(0);
@@ -325,7 +337,7 @@ mod tests {
         interval: Duration,
         rows: usize,
     ) -> (usize, Duration) {
-        let mut permits: VecDeque<Permit> = fill(limit, true, 1).into();
+        let mut permits: VecDeque<Permit> = fill(limit, PermitKind::Fresh, 1).into();
         let start = Instant::now();
 
         for row in 0..rows {
@@ -333,10 +345,10 @@ mod tests {
                 tokio::time::sleep(interval).await;
                 permits.pop_front();
             };
-            if !tokio::join!(limit.wait_briefly(true), release).0 {
+            if !tokio::join!(limit.wait_briefly(PermitKind::Fresh), release).0 {
                 return (row, start.elapsed());
             }
-            permits.extend(fill(limit, true, 1));
+            permits.extend(fill(limit, PermitKind::Fresh, 1));
         }
         (rows, start.elapsed())
     }
@@ -350,7 +362,10 @@ mod tests {
             "{rows} {elapsed:?}"
         );
 
-        assert!(limit.wait_briefly(true).await, "all permits are free again");
+        assert!(
+            limit.wait_briefly(PermitKind::Fresh).await,
+            "all permits are free again"
+        );
         let (rows, _) = measure_wait(&limit, Duration::ZERO, 1000).await;
         assert_eq!(rows, 1000);
     }

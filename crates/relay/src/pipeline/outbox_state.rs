@@ -200,7 +200,7 @@ impl OutboxState {
     ) -> Operation {
         let name = format!("{action} {}", self.name());
         let scope = IssueScope::Outbox(self.table().to_owned());
-        operations.add_for_sink(name, &sink.worker.name, scope)
+        operations.add_for_sink(name, sink.name(), scope)
     }
 
     /// Updates the routes that this instance serves, including those to ordered sinks, from the

@@ -8,7 +8,7 @@ pub(crate) mod keys;
 mod tests;
 
 use std::{
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, MutexGuard},
     time::Duration,
 };
 
@@ -48,11 +48,11 @@ const MAX_REPORTED_KEYS: usize = 5;
 /// The state that the sources share with the task that delivers the keys.
 pub(crate) struct Sequencer {
     outbox: String,
-    pub(crate) keys: Mutex<Keys<Sendable>>,
+    keys: Mutex<Keys<Sendable>>,
     /// Wakes the task.
-    pub(crate) offered: Notify,
+    offered: Notify,
     /// Wakes the sources that wait for room.
-    pub(crate) advanced: Notify,
+    advanced: Notify,
     unnumbered_at: Mutex<Option<Instant>>,
 }
 
@@ -130,6 +130,25 @@ impl Sequencer {
             advanced: Notify::new(),
             unnumbered_at: Mutex::default(),
         }
+    }
+
+    pub(crate) fn lock_keys(&self) -> MutexGuard<'_, Keys<Sendable>> {
+        lock(&self.keys)
+    }
+
+    /// Tells the task that delivers the keys that they have changed. Calls coalesce.
+    pub(crate) fn wake_task(&self) {
+        self.offered.notify_one();
+    }
+
+    /// Waits for a call of [`wake_task`](Self::wake_task). Cancel safe.
+    pub(crate) async fn wait_woken(&self) {
+        self.offered.notified().await;
+    }
+
+    /// Makes the callers of [`wait_until`](Self::wait_until) check their condition again.
+    pub(crate) fn wake_waiters(&self) {
+        self.advanced.notify_waiters();
     }
 
     /// Limits the queued rows to the share of one of the sink's `outboxes`.

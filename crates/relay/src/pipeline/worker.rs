@@ -44,7 +44,7 @@ use crate::health::instance::LocalSink;
 use job::Job;
 use queues::Queues;
 
-pub(crate) use handle::{RenderedRow, SinkHandle, names_of, routes_to};
+pub(crate) use handle::{Handling, RenderedRow, SinkHandle, names_of, routes_to};
 pub(crate) use job::JobBuilder;
 
 /// How many rows are rendered before the worker attends to the sink again.

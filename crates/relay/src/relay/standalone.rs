@@ -20,6 +20,7 @@ use crate::pipeline::{
     completion::Completion,
     driver::Driver,
     in_flight::Attempts,
+    limit::PermitKind,
     sendable::Sendable,
     worker::{JobBuilder, SinkHandle, Worker},
 };
@@ -142,25 +143,14 @@ async fn send_once(
         // The write that caused the pause may have been cancelled before it could clear it.
         () = worker.driver.pause_requested() => drop(take_pause(&worker.driver)),
     }
-    // `true`, here and in `try_send`, marks the row as fresh. Unlike a backlog, it may use all of
-    // the worker's capacity.
-    worker.limit.ready(true).await;
+    worker.limit.ready(PermitKind::Fresh).await;
 
     // Build a temporary handle, which makes the worker report to this function instead of to the
     // task that stores results.
     let (completions, mut receiver) = mpsc::unbounded_channel();
-    let sink = SinkHandle {
-        worker: worker.clone(),
-        all_routes: routes.clone(),
-        routes: attempts.routes,
-        // `true`: MongoDB rows can hold entity changes, so their labels get counters.
-        metrics: routes.metrics(&worker.name, true),
-        completions,
-        // Key order and the count of repeated reads apply only to stored rows.
-        sequencer: None,
-        rereads: Default::default(),
-        unrecorded: Default::default(),
-    };
+    let has_entities = true;
+    let metrics = routes.metrics(&worker.name, has_entities);
+    let sink = SinkHandle::new(worker, routes, attempts.routes, metrics, completions);
     let sendable = Sendable {
         row: row.clone(),
         attempts: attempts.clone(),
@@ -176,7 +166,7 @@ async fn send_once(
     };
 
     // Without room, or if the worker has stopped, every route stays unattempted.
-    JobBuilder::try_send(&Arc::new(sink), sendable, true);
+    JobBuilder::try_send(&Arc::new(sink), sendable, PermitKind::Fresh);
 
     // The worker may send one completion per message. The channel closes once it has finished the
     // job and dropped the handle.

@@ -13,7 +13,6 @@ use toa_outbox_core::{
     operations::{Operation, Operations},
     routing::{message::Message, routes::RouteSet},
     sink::Outcome,
-    util::lock::lock,
 };
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -25,7 +24,7 @@ use crate::pipeline::{
     driver::{BatchResult, LEASE_EXPIRED},
     outbox_state::OutboxState,
     sendable::Sendable,
-    worker::{RenderedRow, SinkHandle},
+    worker::{Handling, RenderedRow, SinkHandle},
 };
 use search::Search;
 
@@ -82,7 +81,7 @@ impl CanarySource {
             outbox: outbox.clone(),
             dispatcher: dispatcher.clone(),
             sink: sink.clone(),
-            operation: operations.add_for_sink(name, &sink.worker.name, IssueScope::Auxiliary),
+            operation: operations.add_for_sink(name, sink.name(), IssueScope::Auxiliary),
         }
     }
 
@@ -97,7 +96,7 @@ impl CanarySource {
 
     /// Waits until a canary is requested, and this instance has a message for it.
     async fn next(&self) -> (CanaryId, Candidate) {
-        let driver = &self.sink.worker.driver;
+        let driver = self.sink.driver();
         loop {
             if driver.canary_request().is_none() {
                 self.operation.set_error(None);
@@ -119,7 +118,7 @@ impl CanarySource {
             routes,
             message,
         } = candidate;
-        let driver = &self.sink.worker.driver;
+        let driver = self.sink.driver();
         let label = self.label(&row.row, routes);
         let Some(canary) = Canary::claim(&self.outbox, driver, id, &row.row.id, label).await?
         else {
@@ -158,7 +157,7 @@ impl CanarySource {
         routes: RouteSet,
         completion: &mut Completion,
     ) -> Outcome {
-        let slot = match self.sink.worker.driver.acquire_canary(&message).await {
+        let slot = match self.sink.driver().acquire_canary(&message).await {
             Ok(slot) if message.deadline.is_valid() => slot,
             Ok(_) => return Outcome::throttled(LEASE_EXPIRED, None),
             Err(reason) => return Outcome::throttled(reason, None),
@@ -172,9 +171,8 @@ impl CanarySource {
             BatchResult::Bisect | BatchResult::Aborted => Outcome::throttled(LEASE_EXPIRED, None),
         };
 
-        let was_sent = true;
         self.sink
-            .record_outcome(routes, &batch[0], &outcome, was_sent, completion);
+            .record_outcome(routes, &batch[0], &outcome, Handling::Sent, completion);
         outcome
     }
 
@@ -194,8 +192,8 @@ impl CanarySource {
     fn notify_sources(&self, row: &Row) {
         self.dispatcher.forget_reads();
         if let (Some(sequencer), Some(sequence)) = (&self.sink.sequencer, &row.sequence) {
-            lock(&sequencer.keys).activate(sequence, row.lane);
-            sequencer.offered.notify_one();
+            sequencer.lock_keys().activate(sequence, row.lane);
+            sequencer.wake_task();
         }
     }
 }

@@ -105,11 +105,11 @@ impl CommitOrderDelivery {
             outbox: outbox.clone(),
             malformed: malformed.clone(),
             sink: sink.clone(),
-            order: sink.worker.options.cursor()?,
-            cursors: outbox.registry().cursor(outbox.store(), &sink.worker.name),
+            order: sink.options().cursor()?,
+            cursors: outbox.registry().cursor(outbox.store(), sink.name()),
             saves: operations.add_for_sink(
-                format!("saving the cursor of sink {}", sink.worker.name),
-                &sink.worker.name,
+                format!("saving the cursor of sink {}", sink.name()),
+                sink.name(),
                 IssueScope::Results(outbox.table().to_owned()),
             ),
             operation: outbox.add_read(operations, sink, "following"),
@@ -166,7 +166,7 @@ impl CommitOrderDelivery {
         if !served.intersects(self.sink.routes) {
             // The cursor belongs to a declaration, whose routes may differ from ours.
             Err(StopReason::Cancelled)
-        } else if self.sink.worker.options.starts_now {
+        } else if self.sink.options().starts_now {
             Ok(self.cursors.end_snapshot().await?)
         } else {
             Ok(self.cursors.snapshot(self.routes()).await?)
@@ -174,7 +174,7 @@ impl CommitOrderDelivery {
     }
 
     fn driver(&self) -> &Driver {
-        &self.sink.worker.driver
+        self.sink.driver()
     }
 
     fn policy(&self, item: &Item) -> &RetryPolicy {
@@ -182,7 +182,7 @@ impl CommitOrderDelivery {
         if item.is_toa_managed {
             &FOREVER
         } else {
-            &self.sink.worker.options.retry
+            &self.sink.options().retry
         }
     }
 
@@ -204,7 +204,7 @@ impl CommitOrderDelivery {
             .routes
             .into_iter()
             .map(|entry| entry.route)
-            .filter(|route| route.sink == self.sink.worker.name && routes.index_of(route).is_none())
+            .filter(|route| route.sink == *self.sink.name() && routes.index_of(route).is_none())
             .collect()
     }
 

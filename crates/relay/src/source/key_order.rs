@@ -28,13 +28,14 @@ use toa_outbox_core::{
     lease::{Lanes, Lease, Ownership},
     model::{failure::Reason, row::RowRef, transition::DeliveryUpdate},
     operations::{Operation, Operations},
-    util::{clock::LEASE_CHECK_INTERVAL, lock::lock},
+    util::clock::LEASE_CHECK_INTERVAL,
 };
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::pipeline::{
     completion::{Ack, Chain, Completion, Written},
+    limit::PermitKind,
     malformed::MalformedReporter,
     outbox_state::OutboxState,
     sendable::Sendable,
@@ -122,18 +123,17 @@ impl KeyOrderDelivery {
     /// parks the rows that have to wait. Never returns.
     async fn deliver<'a>(&'a self, sending: &mut FuturesUnordered<BoxFuture<'a, ()>>) {
         let sequencer = &*self.sequencer;
-        let worker = &*self.sink.worker;
         // The running lookup, which is "terminated" while there is none, and its row limit.
         let mut lookup = pin!(Fuse::terminated());
         let mut limit = MAX_LOOKUP_ROWS;
         let mut parking = FuturesUnordered::new();
-        let mut availability = worker.driver.availability();
+        let mut availability = self.sink.driver().availability();
 
         loop {
             // Start all work that is possible now.
             let (needs_permit, needs_lookup) = {
                 let lanes = self.lanes.lanes();
-                let keys = &mut *lock(&sequencer.keys);
+                let keys = &mut *sequencer.lock_keys();
 
                 self.send_ready(keys, sending);
                 if lookup.is_terminated()
@@ -150,7 +150,7 @@ impl KeyOrderDelivery {
                 }
 
                 // Wake the tasks that wait for room in `keys`, which the steps above may have made.
-                sequencer.advanced.notify_waiters();
+                sequencer.wake_waiters();
                 let needs_lookup = keys.needs_lookup() && lookup.is_terminated();
                 (keys.peek_run().is_some(), needs_lookup)
             };
@@ -161,11 +161,10 @@ impl KeyOrderDelivery {
                 Some(()) = sending.next() => {
                     while let Some(Some(())) = sending.next().now_or_never() {}
                 }
-                Some(rows) = parking.next() => lock(&sequencer.keys).parked(rows),
-                // The worker has room for the next run. `false` means that the rows count as
-                // backlog, which may not use the capacity that is reserved for fresh rows.
-                () = worker.limit.ready(false), if needs_permit => {}
-                () = sequencer.offered.notified() => {}
+                Some(rows) = parking.next() => sequencer.lock_keys().parked(rows),
+                // The worker has room for the next run.
+                () = self.sink.limit().ready(PermitKind::Backlog), if needs_permit => {}
+                () = sequencer.wait_woken() => {}
                 _ = availability.changed() => {}
                 // A lookup could not start, for example because the lease has expired. Its renewal
                 // sends no notification, so check again.
@@ -181,22 +180,17 @@ impl KeyOrderDelivery {
         keys: &mut Keys<Sendable>,
         sending: &FuturesUnordered<BoxFuture<'a, ()>>,
     ) {
-        let is_available = self.sink.worker.driver.is_available();
-        // `false`: the rows count as backlog, and may not use the capacity reserved for fresh rows.
-        let mut job = JobBuilder::new(&self.sink, false);
+        let is_available = self.sink.is_available();
+        let mut job = JobBuilder::new(&self.sink, PermitKind::Backlog);
 
         while let Some(next) = keys.peek_run() {
             // Give up a run while the sink is down or the lease has expired. A later lookup finds
             // its rows again.
             if !is_available || !next.row.lease.deadline.is_valid() {
-                // The closure drops the run's first row unsent, and its `false` ends the run.
-                if let Some((key, len, _)) = keys.pop_run(|_| false) {
-                    keys.stored(&key, len, Some(Setback::Retry));
-                    keys.sent(key);
-                }
+                keys.give_up_run();
                 continue;
             }
-            if !job.admission.has_room() {
+            if !job.has_room() {
                 break;
             }
 
@@ -209,7 +203,7 @@ impl KeyOrderDelivery {
             // Move the key's rows into the job, until the run ends or the worker is full.
             let add_to_job = |next: Loaded<Sendable>| {
                 job.push(next.row);
-                job.admission.has_room()
+                job.has_room()
             };
             let Some((key, len, chain)) = keys.pop_run(add_to_job) else {
                 break;
@@ -243,14 +237,14 @@ impl KeyOrderDelivery {
         let run = async move {
             let is_accepted = accepted.await.is_ok();
             if is_accepted {
-                lock(&sequencer.keys).sent(key.clone());
-                sequencer.offered.notify_one();
+                sequencer.lock_keys().sent(key.clone());
+                sequencer.wake_task();
             }
 
             let written = written.await.ok();
             drop(guard);
 
-            let mut keys = lock(&sequencer.keys);
+            let mut keys = sequencer.lock_keys();
             let setback = head.setback(written, len, || keys.blocked_by(&key));
             keys.stored(&key, len, setback);
             if !is_accepted {
@@ -274,8 +268,7 @@ impl KeyOrderDelivery {
         lanes: &Lanes,
         limit: usize,
     ) -> Option<impl Future<Output = usize> + use<'a>> {
-        let worker = &*self.sink.worker;
-        if !keys.needs_lookup() || !worker.driver.is_available() || lanes.list().is_empty() {
+        if !keys.needs_lookup() || !self.sink.is_available() || lanes.list().is_empty() {
             return None;
         }
 
@@ -300,15 +293,15 @@ impl KeyOrderDelivery {
         Some(async move {
             let run = || async {
                 // A sink runs one lookup at a time across its outboxes, which bounds the memory.
-                let _turn = worker.limit.lock_lookup().await;
+                let _turn = self.sink.limit().lock_lookup().await;
                 lookup
-                    .run(&self.outbox, &self.malformed, &worker.name)
+                    .run(&self.outbox, &self.malformed, self.sink.name())
                     .await
             };
             let (found, is_truncated) = self.lookups.retry(run).await;
 
             // Queue the rows of each key, and count those that were queued or that block a key.
-            let keys = &mut *lock(&self.sequencer.keys);
+            let keys = &mut *self.sequencer.lock_keys();
             let useful: usize = lookup
                 .keys
                 .into_iter()
@@ -367,14 +360,14 @@ impl KeyOrderDelivery {
         let owned = lanes.list();
         if owned.is_empty() {
             // The blocked keys now belong to another instance, so stop reporting them.
-            lock(&sequencer.keys).clear_blocked();
+            sequencer.lock_keys().clear_blocked();
             return Ok(None);
         }
 
         // Look up the blocked keys again, because an operator may have discarded their first rows.
-        // `offered` wakes `deliver`, which runs the lookups.
-        lock(&sequencer.keys).recheck();
-        sequencer.offered.notify_one();
+        // `deliver` runs the lookups.
+        sequencer.lock_keys().recheck();
+        sequencer.wake_task();
 
         let labels = self.outbox.labels(lanes.routes_for(&owned));
 
@@ -387,7 +380,7 @@ impl KeyOrderDelivery {
             let page = self
                 .outbox
                 .store()
-                .scan_keys(&self.sink.worker.name, &labels, &after)
+                .scan_keys(self.sink.name(), &labels, &after)
                 .await?;
             busy += started.elapsed();
 
@@ -399,10 +392,10 @@ impl KeyOrderDelivery {
             // `activate` requests the lookup. The lane is `None` if the row's is malformed.
             for (sequence, lane) in &page {
                 if let Some(lane) = lane.filter(|lane| owned.contains(lane)) {
-                    lock(&sequencer.keys).activate(sequence, lane);
+                    sequencer.lock_keys().activate(sequence, lane);
                 }
             }
-            sequencer.offered.notify_one();
+            sequencer.wake_task();
         }
     }
 }

@@ -15,12 +15,7 @@
 //! that update waits for any open transaction that cancels the row. The pumps of its sinks then
 //! find it.
 
-use std::{
-    mem,
-    panic::resume_unwind,
-    sync::{Arc, atomic::Ordering::Relaxed},
-    time::Duration,
-};
+use std::{mem, panic::resume_unwind, sync::Arc, time::Duration};
 
 use futures::{FutureExt, future::select_all};
 use toa_outbox_core::{
@@ -200,7 +195,7 @@ impl Schedule {
             lanes: pump.dispatcher.ownership().clone(),
             availability: pump
                 .sinks()
-                .map(|sink| sink.worker.driver.availability())
+                .map(|sink| sink.driver().availability())
                 .collect(),
             wakeups,
             scheduled,
@@ -318,7 +313,7 @@ impl Pump {
                 IssueScope::Outbox(outbox.table().to_owned()),
             ),
             dispatcher: dispatcher.clone(),
-            sink: sink.map(|sink| sink.worker.name.clone()),
+            sink: sink.map(|sink| sink.name().clone()),
             read_size,
             start_lane: 0,
             is_interrupted: false,
@@ -357,7 +352,7 @@ impl Pump {
         self.dispatcher
             .sinks()
             .iter()
-            .filter(move |sink| is_selected(&sink.worker.name))
+            .filter(move |sink| is_selected(sink.name()))
     }
 
     /// Dispatches every due row in the owned lanes and returns the number of rows.
@@ -379,15 +374,13 @@ impl Pump {
             if count == 0 {
                 sink.metrics.unassigned.increment(1);
             }
-            serves_all &= count > 0 && sink.worker.driver.is_available();
+            serves_all &= count > 0 && sink.is_available();
         }
         self.serves_all = serves_all;
 
         // Sinks can own different lanes. Leave out those that only an unavailable sink owns,
         // because the poll would stop at their first row, which no sink can accept.
-        let available = self
-            .sinks()
-            .filter(|sink| sink.worker.driver.is_available());
+        let available = self.sinks().filter(|sink| sink.is_available());
         let lanes = owned.list_for(routes_to(available));
         if lanes.is_empty() {
             return Ok(0);
@@ -405,7 +398,7 @@ impl Pump {
         let mut rows = 0;
         for segment in [leading, wrapped] {
             // Check again, because the sinks may have gone down during the first segment.
-            let is_available = self.sinks().any(|sink| sink.worker.driver.is_available());
+            let is_available = self.sinks().any(|sink| sink.is_available());
             if segment.is_empty() || !is_available {
                 continue;
             }
@@ -554,7 +547,7 @@ impl Pump {
             return;
         };
 
-        let rereads = sink.rereads.swap(0, Relaxed).min(rows);
+        let rereads = sink.take_rereads().min(rows);
         if rereads > 0 {
             let in_vain = read_time.mul_f64(rereads as f64 / rows as f64);
             sleep(MAX_REREAD_PAUSE.min(in_vain * REREAD_PAUSE_FACTOR)).await;
@@ -659,7 +652,7 @@ impl Pump {
         let order = self
             .sinks()
             .next()
-            .map(|sink| sink.worker.options.order)
+            .map(|sink| sink.options().order)
             .unwrap_or_default();
         store
             .find_due_for_sink(sink, &labels, order, now, lanes, limit)
@@ -671,7 +664,7 @@ impl Pump {
 async fn lock_large_read(sinks: &[Arc<SinkHandle>]) -> MutexGuard<'_, ()> {
     let turns = sinks
         .iter()
-        .map(|sink| Box::pin(sink.worker.limit.lock_large_read()));
+        .map(|sink| Box::pin(sink.limit().lock_large_read()));
     // Not empty, because a pump without sinks owns no lanes.
     select_all(turns).await.0
 }

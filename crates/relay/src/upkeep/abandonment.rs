@@ -24,6 +24,15 @@ use crate::{
 /// An age in the registry would also count the time in which the database was down or in a backup.
 type Absences = BTreeMap<(String, Date), Instant>;
 
+/// The rows in which a handler's deliveries are ended.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Scope {
+    /// Those that list their deliveries.
+    Routed,
+    /// Also the new rows, which list none yet.
+    All,
+}
+
 /// The task for one outbox. Sends no request unless that has a handler which this instance lacks.
 pub(crate) struct HandlerMonitor {
     pub(crate) outbox: Arc<OutboxState>,
@@ -69,7 +78,8 @@ impl HandlerMonitor {
                 let is_alone = snapshot
                     .sinks_for(outbox)
                     .all(|sink| sink.is_abandoned || sink.is_removed());
-                self.end_deliveries(handler, is_alone).await?;
+                let scope = if is_alone { Scope::All } else { Scope::Routed };
+                self.end_deliveries(handler, scope).await?;
                 continue;
             }
 
@@ -83,9 +93,8 @@ impl HandlerMonitor {
             let since = previous.get(&key).copied().unwrap_or_else(Instant::now);
             absences.insert(key, since);
 
-            // Mark the handler as abandoned only once its whole backlog is dead-lettered. `true`
-            // includes the new rows, which list no deliveries yet.
-            if since.elapsed() >= grace && self.end_deliveries(handler, true).await? {
+            // Mark the handler as abandoned only once its whole backlog is dead-lettered.
+            if since.elapsed() >= grace && self.end_deliveries(handler, Scope::All).await? {
                 self.outbox.registry().abandon(handler).await?;
                 self.outbox.registry_cache().refresh().await?;
                 tracing::warn!(
@@ -99,12 +108,12 @@ impl HandlerMonitor {
     }
 
     /// Dead-letters or skips the deliveries of `handler`. Returns `false` if some may remain.
-    async fn end_deliveries(&self, handler: &SinkRecord, with_unrouted: bool) -> Result<bool> {
+    async fn end_deliveries(&self, handler: &SinkRecord, scope: Scope) -> Result<bool> {
         let registry = self.outbox.registry();
         for route in handler.route_ids() {
             // Rows move through the classes in this order, so none slips past.
             for class in [RowClass::Unrouted, RowClass::OutstandingOn(route)] {
-                if !with_unrouted && matches!(class, RowClass::Unrouted) {
+                if scope == Scope::Routed && matches!(class, RowClass::Unrouted) {
                     continue;
                 }
                 if !abandon_route(self.outbox.store(), handler, route, class, registry).await? {

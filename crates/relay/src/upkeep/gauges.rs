@@ -74,12 +74,19 @@ const CONCURRENCY: usize = 4;
 
 const OPERATION: &str = "counting the backlog";
 
+/// The backlog gauges that a relay reports.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum GaugeScope {
+    Sinks,
+    /// Also the totals of each outbox.
+    SinksAndOutboxes,
+}
+
 pub(crate) struct Gauges {
     cache: Arc<RegistryCache>,
     outboxes: Outboxes,
     stats: StatsCollector,
-    /// Whether to report per-outbox totals in addition to the per-sink gauges.
-    with_backlog: bool,
+    scope: GaugeScope,
     min_interval: Duration,
     by_table: HashMap<String, OutboxGauges>,
     /// The latest that could be read.
@@ -133,14 +140,14 @@ impl Gauges {
         stats: &StatsCollector,
         operations: &Operations,
         interval: Duration,
-        with_backlog: bool,
+        scope: GaugeScope,
         row_issues: &Arc<Mutex<Vec<Issue>>>,
     ) -> Self {
         Self {
             cache: cache.clone(),
             outboxes: outboxes.clone(),
             stats: stats.clone(),
-            with_backlog,
+            scope,
             min_interval: interval.max(MIN_INTERVAL),
             by_table: HashMap::new(),
             membership: MembershipSnapshot::default(),
@@ -284,8 +291,7 @@ impl Gauges {
             .entry(outbox.table().to_owned())
             .or_insert_with(|| OutboxGauges {
                 component: component.to_owned(),
-                backlog: self
-                    .with_backlog
+                backlog: (self.scope == GaugeScope::SinksAndOutboxes)
                     .then(|| (BacklogMetrics::new(component), Duration::ZERO)),
                 sinks: HashMap::new(),
                 updated_at: Instant::now(),

@@ -89,7 +89,7 @@ impl Handover {
         if !own.is_empty() && !events.is_empty() {
             tracing::warn!(
                 outbox = self.outbox.name(),
-                sink = &*self.sink.worker.name,
+                sink = &**self.sink.name(),
                 ?events,
                 "the sink is also registered for other events; those that no instance selects are \
                  kept until you run `toa-outbox sinks narrow`"
@@ -138,7 +138,7 @@ impl Registered {
         let all_records = snapshot.records(store.outbox());
         let records = all_records
             .iter()
-            .filter(|record| *record.sink == *sink.worker.name);
+            .filter(|record| *record.sink == **sink.name());
 
         let removed = records.clone().flat_map(|record| &record.removed);
         let mut registered = Self {

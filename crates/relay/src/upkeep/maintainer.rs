@@ -153,7 +153,7 @@ impl RegistryMaintainer {
         let workers = self.outboxes.workers().iter();
         first_of(
             workers
-                .map(|worker| worker.driver.consumer_found.notified())
+                .map(|worker| worker.driver.consumer_found())
                 .collect(),
         )
         .await;

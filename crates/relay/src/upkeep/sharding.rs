@@ -15,8 +15,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 pub(crate) async fn monitor(store: StoreRef, sinks: Vec<Arc<SinkHandle>>, operations: Operations) {
     let ordered = sinks
         .iter()
-        .find(|sink| sink.worker.options.order.has_cursor())
-        .map(|sink| &*sink.worker.name);
+        .find(|sink| sink.options().order.has_cursor())
+        .map(|sink| &**sink.name());
 
     let scope = IssueScope::Sharding(store.outbox().to_owned());
     let name = format!("checking the sharding of {}", store.name());

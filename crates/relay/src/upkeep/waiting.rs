@@ -112,7 +112,7 @@ impl Prober {
 
             if partitions == Some(0) {
                 // Such a sink has only the messages that another kind of sink left under its name.
-                if !self.sink.worker.driver.limits.reports_unroutable {
+                if !self.sink.driver().reports_unroutable() {
                     return;
                 }
                 // No message begins to wait while the outbox is idle.
@@ -129,7 +129,7 @@ impl Prober {
     /// Attends to each partition in which messages wait, and returns their number.
     pub(crate) async fn run_once(&self) -> Result<usize> {
         let mut known = self.known.lock().await;
-        let sink = &*self.sink.worker.name;
+        let sink = &**self.sink.name();
         let store = self.outbox.store();
         let partitions = store.waiting_partitions(sink, usize::MAX).await?;
 
@@ -147,18 +147,17 @@ impl Prober {
     }
 
     fn log_new(&self, partitions: &[WaitingPartition], known: &BTreeSet<String>) {
-        let worker = &self.sink.worker;
         let new = partitions
             .iter()
             .map(|partition| &partition.name)
             .filter(|name| {
-                !known.contains(*name) && worker.driver.unrouted(name) == Unrouted::Wait
+                !known.contains(*name) && self.sink.driver().unrouted(name) == Unrouted::Wait
             });
 
         for partition in new.take(MAX_LOGGED) {
             tracing::warn!(
                 outbox = self.outbox.name(),
-                sink = &*worker.name,
+                sink = &**self.sink.name(),
                 partition,
                 "no queue is bound, messages wait for one; `toa-outbox status` has the details"
             );
@@ -166,19 +165,18 @@ impl Prober {
     }
 
     async fn attend(&self, partition: &WaitingPartition) -> Result<()> {
-        let worker = &self.sink.worker;
         let waiting = Waiting {
-            sink: &worker.name,
+            sink: self.sink.name(),
             partition: &partition.name,
             label: None,
         };
 
-        let rule = worker.driver.unrouted(waiting.partition);
-        if rule == Unrouted::Skip || worker.driver.is_forgotten(waiting.partition) {
+        let rule = self.sink.driver().unrouted(waiting.partition);
+        if rule == Unrouted::Skip || self.sink.driver().is_forgotten(waiting.partition) {
             return self.update(waiting, Transition::StopWaiting(waiting)).await;
         }
         // They would arrive after later messages, so only an operator may send them.
-        if worker.options.order != Order::None {
+        if self.sink.options().order != Order::None {
             return Ok(());
         }
 
@@ -292,7 +290,7 @@ impl Prober {
         message: Message,
         listed: Vec<RouteId>,
     ) -> Result<Verdict> {
-        let driver = &self.sink.worker.driver;
+        let driver = self.sink.driver();
         let mut batch = [message];
         if !driver.is_available() {
             return Ok(Verdict::Wait);

@@ -88,20 +88,25 @@ async fn rejected_result_is_retried_after_a_delay() {
 
 #[test]
 fn repeated_result_of_an_ordered_sender_does_not_fill_the_rejected_queue() {
-    let fills = |last, is_oversized| {
+    let fills = |last, reject: fn(Completion) -> Rejected| {
         let results = (1..BATCH_SIZE).map(|_| delivered("a")).chain([last]);
         let mut queue = RejectedQueue::default();
-        queue.extend(Vec::from_iter(results.map(|completion| Rejected {
-            completion,
-            is_oversized,
-        })));
+        queue.extend(results.map(reject).collect());
         queue.is_full()
     };
 
+    let invalid = |completion| Rejected {
+        completion,
+        is_oversized: false,
+    };
+    let oversized = |completion| Rejected {
+        completion,
+        is_oversized: true,
+    };
     let other_outcome = || awaited(completion("a", &[(0, failed())]));
-    assert!(!fills(awaited(delivered("a")), false));
-    assert!(!fills(other_outcome(), true));
-    assert!(fills(other_outcome(), false));
-    assert!(fills(awaited(delivered("b")), false));
-    assert!(fills(delivered("a"), false), "it must release its claim");
+    assert!(!fills(awaited(delivered("a")), invalid));
+    assert!(!fills(other_outcome(), oversized));
+    assert!(fills(other_outcome(), invalid));
+    assert!(fills(awaited(delivered("b")), invalid));
+    assert!(fills(delivered("a"), invalid), "it must release its claim");
 }

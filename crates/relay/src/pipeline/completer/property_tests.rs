@@ -34,7 +34,7 @@ use toa_outbox_mongodb::{MongoDatabase, MongoStore, codec, rows::update::RowUpda
 
 use super::*;
 use crate::{
-    pipeline::in_flight::Source,
+    pipeline::in_flight::{Claimant, Source},
     registry::{RegistrationId, RegistrationRequest, Registry, snapshot::REGISTRY_MAX_AGE},
 };
 
@@ -277,7 +277,7 @@ async fn run_instance(sim: Arc<Simulation>, number: u64, seed: u64, sinks: &[&st
             &row.to_ref(),
             &attempts,
             Source::Pump(&read),
-            true,
+            Claimant::LaneOwner,
             |free| free,
         );
 

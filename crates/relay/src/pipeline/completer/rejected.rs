@@ -84,12 +84,6 @@ impl RejectedQueue {
     pub(super) fn is_due(&self) -> bool {
         self.retry_at.is_some_and(|at| at <= Instant::now())
     }
-
-    fn has(&self, is_oversized: bool) -> bool {
-        self.results
-            .iter()
-            .any(|result| result.is_oversized == is_oversized)
-    }
 }
 
 impl Completer {
@@ -108,10 +102,10 @@ impl Completer {
             size *= 2;
         }
 
-        if !queue.has(false) {
+        if queue.results.iter().all(|result| result.is_oversized) {
             self.rejections.invalid.set_error(None);
         }
-        if !queue.has(true) {
+        if !queue.results.iter().any(|result| result.is_oversized) {
             self.rejections.oversized.set_error(None);
         }
     }

@@ -25,7 +25,7 @@ use crate::{
             Chain, Written,
             tests::{awaited, completion, dead, failed},
         },
-        in_flight::Source,
+        in_flight::{Claimant, Source},
     },
     registry::Registry,
 };
@@ -89,9 +89,13 @@ fn deliver(
     for _ in 0..rows {
         let row = RowRef::any(RowId::new());
         let read = in_flight.begin_read();
-        in_flight
-            .lock()
-            .claim(&row, &attempts, Source::Pump(&read), true, |free| free);
+        in_flight.lock().claim(
+            &row,
+            &attempts,
+            Source::Pump(&read),
+            Claimant::LaneOwner,
+            |free| free,
+        );
         let mut completion = Completion::new(&row, attempts.clone());
         completion.record(0, Some(DeliveryUpdate::Delivered));
         sender.send(vec![completion]).unwrap();
@@ -179,9 +183,13 @@ async fn stream_update_keeps_pump_claim() {
     let attempts = Attempts::first(RouteSet::single(0));
     let claim = || {
         let read = in_flight.begin_read();
-        in_flight
-            .lock()
-            .claim(&row, &attempts, Source::Pump(&read), true, |free| free)
+        in_flight.lock().claim(
+            &row,
+            &attempts,
+            Source::Pump(&read),
+            Claimant::LaneOwner,
+            |free| free,
+        )
     };
 
     let (ack, mut acked) = Ack::new(1);
@@ -510,7 +518,7 @@ async fn unattempted_route_wakes_the_pump_before_and_after_the_update() {
         &partial.row,
         &partial.attempts,
         Source::Commit,
-        true,
+        Claimant::LaneOwner,
         |free| free,
     );
     let mut batch = Batch::default();

@@ -77,11 +77,19 @@ impl Breaker {
 
     /// Returns `true` if a half-open breaker admits a message that has or has not failed before.
     pub(super) fn admits_probe(&self, has_failed: bool, now: Instant) -> bool {
+        if has_failed {
+            self.capacity() > 0
+        } else {
+            self.admits_new_probe(now)
+        }
+    }
+
+    /// Returns `true` if a half-open breaker admits a message that has never failed.
+    pub(super) fn admits_new_probe(&self, now: Instant) -> bool {
         // A slow poison message that serves as the probe must not hold up a new message.
         let is_slow =
             |outage: Outage| outage.is_probe_doubtful && now >= outage.probe_at + SLOW_PROBE;
-        let may_overtake = !has_failed && self.outage.is_some_and(is_slow);
-        may_overtake || self.capacity() > 0
+        self.outage.is_some_and(is_slow) || self.capacity() > 0
     }
 
     /// Counts messages as in flight. Returns the generation to pass to [`release`](Self::release).

@@ -28,6 +28,12 @@ const OUTAGE_PERCENT: usize = 90;
 /// Bounds the memory. An event that never occurs again is not removed otherwise.
 const MAX_EVENTS: usize = 1024;
 
+#[derive(PartialEq, Eq)]
+enum Sample {
+    Delivered,
+    Failed,
+}
+
 /// Identifies the full name of an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct EventId(u64);
@@ -56,7 +62,7 @@ pub(super) struct EventState {
     /// more than postponing it, and the destination may route it by its content.
     pub(super) admits_new: bool,
     /// The hashes of recent messages, each with `true` if it failed. Oldest first.
-    samples: VecDeque<(u64, bool)>,
+    samples: VecDeque<(u64, Sample)>,
     /// The failures since the breaker last opened, and how many it takes to open it.
     failures: usize,
     min_failures: usize,
@@ -119,7 +125,7 @@ impl Events {
         if let Some(event) = self.by_id.get_mut(&id)
             && event.breaker.is_closed()
         {
-            event.sample(hash, false);
+            event.sample(hash, Sample::Delivered);
             if event.samples.len() == MAX_SAMPLES && event.failed_samples() == 0 {
                 self.by_id.remove(&id);
             }
@@ -163,7 +169,7 @@ impl Events {
 
 impl EventState {
     fn on_failure(&mut self, message: u64) -> bool {
-        self.sample(message, true);
+        self.sample(message, Sample::Failed);
         self.failures += 1;
 
         let failed = self.failed_samples();
@@ -177,14 +183,17 @@ impl EventState {
     }
 
     fn failed_samples(&self) -> usize {
-        self.samples.iter().filter(|(_, failed)| *failed).count()
+        self.samples
+            .iter()
+            .filter(|(_, sample)| *sample == Sample::Failed)
+            .count()
     }
 
-    fn sample(&mut self, message: u64, failed: bool) {
+    fn sample(&mut self, message: u64, sample: Sample) {
         self.samples.retain(|(other, _)| *other != message);
         if self.samples.len() == MAX_SAMPLES {
             self.samples.pop_front();
         }
-        self.samples.push_back((message, failed));
+        self.samples.push_back((message, sample));
     }
 }

@@ -239,7 +239,7 @@ impl Partition {
             && self.open_until(message, now).is_none()
             && self
                 .tripped(message)
-                .all(|breaker| breaker.admits_probe(false, now))
+                .all(|breaker| breaker.admits_new_probe(now))
     }
 
     /// Returns since when the batches that `message` has to wait for have made no progress.

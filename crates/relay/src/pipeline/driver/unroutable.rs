@@ -22,6 +22,16 @@ pub(crate) enum Unrouted {
 }
 
 impl Driver {
+    /// Returns `true` if the sink can tell that a message has reached no consumer.
+    pub(crate) fn reports_unroutable(&self) -> bool {
+        self.limits.reports_unroutable
+    }
+
+    /// Waits until there are [`unstored_consumers`](Self::unstored_consumers). Cancel safe.
+    pub(crate) async fn consumer_found(&self) {
+        self.consumer_found.notified().await;
+    }
+
     /// Returns what becomes of an unroutable message in `partition`.
     pub(crate) fn unrouted(&self, partition: &str) -> Unrouted {
         if self.retries_unroutable() {

@@ -41,9 +41,13 @@ fn single(route: usize, attempts: u32) -> Attempts {
 /// Claims the free routes through a new read.
 fn claim(in_flight: &Arc<InFlight>, name: &str, attempts: &Attempts) -> RouteSet {
     let read = in_flight.begin_read();
-    in_flight
-        .lock()
-        .claim(&id(name), attempts, Source::Pump(&read), true, |free| free)
+    in_flight.lock().claim(
+        &id(name),
+        attempts,
+        Source::Pump(&read),
+        Claimant::LaneOwner,
+        |free| free,
+    )
 }
 
 fn complete(in_flight: &InFlight, name: &str, attempts: &Attempts) {
@@ -98,18 +102,20 @@ fn stale_read_cannot_reclaim_written_row() {
     let claim_from = |source| {
         in_flight
             .lock()
-            .claim(&id("a"), &first, source, true, |free| free)
+            .claim(&id("a"), &first, source, Claimant::LaneOwner, |free| free)
     };
     assert!(claim_from(Source::Pump(&early_read)).is_empty());
 
     // A later attempt of the same route can be claimed.
     let retry = single(FIRST, 1);
     assert_eq!(
-        in_flight
-            .lock()
-            .claim(&id("a"), &retry, Source::Pump(&early_read), true, |free| {
-                free
-            }),
+        in_flight.lock().claim(
+            &id("a"),
+            &retry,
+            Source::Pump(&early_read),
+            Claimant::LaneOwner,
+            |free| { free }
+        ),
         retry.routes
     );
 
@@ -135,12 +141,13 @@ fn slow_read_is_invalidated() {
     }
 
     assert!(!slow_read.is_valid() && lock(&in_flight.state).rows.is_empty());
-    let claimed =
-        in_flight
-            .lock()
-            .claim(&id("0"), &first, Source::Pump(&slow_read), true, |free| {
-                free
-            });
+    let claimed = in_flight.lock().claim(
+        &id("0"),
+        &first,
+        Source::Pump(&slow_read),
+        Claimant::LaneOwner,
+        |free| free,
+    );
     assert!(claimed.is_empty());
     assert!(in_flight.begin_read().is_valid());
 }
@@ -150,9 +157,13 @@ fn listener_skips_polled_rows_until_fence() {
     let in_flight = InFlight::new(10);
     let first = single(FIRST, 0);
     let claim_streamed = |name: &str| {
-        in_flight
-            .lock()
-            .claim(&id(name), &first, Source::Listener, true, |free| free)
+        in_flight.lock().claim(
+            &id(name),
+            &first,
+            Source::Listener,
+            Claimant::LaneOwner,
+            |free| free,
+        )
     };
     assert!(claim_streamed("a").is_empty(), "no listener is open");
 
@@ -187,9 +198,13 @@ fn lagging_listener_is_refused_until_next_fence() {
     }
 
     let claim_streamed = || {
-        in_flight
-            .lock()
-            .claim(&id("0"), &first, Source::Listener, true, |free| free)
+        in_flight.lock().claim(
+            &id("0"),
+            &first,
+            Source::Listener,
+            Claimant::LaneOwner,
+            |free| free,
+        )
     };
     assert!(lock(&in_flight.state).rows.is_empty() && claim_streamed().is_empty());
 
@@ -211,9 +226,13 @@ fn listener_and_pump_have_separate_capacity() {
 
     in_flight.open_listener();
     for name in ["a", "b"] {
-        in_flight
-            .lock()
-            .claim(&id(name), &first, Source::Listener, true, |free| free);
+        in_flight.lock().claim(
+            &id(name),
+            &first,
+            Source::Listener,
+            Claimant::LaneOwner,
+            |free| free,
+        );
         in_flight.lock().mark_sent(&id(name), first.routes, none);
     }
     assert!(!listener_ready() && pump_ready());
@@ -251,7 +270,9 @@ fn leased_rows_are_counted_separately() {
     claim(&in_flight, "a", &first);
     in_flight
         .lock()
-        .claim(&id("b"), &first, Source::Commit, false, |free| free);
+        .claim(&id("b"), &first, Source::Commit, Claimant::Writer, |free| {
+            free
+        });
 
     let counts = |routes| {
         let counts = in_flight.counts_for(routes);

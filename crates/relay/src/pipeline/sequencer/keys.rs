@@ -632,6 +632,14 @@ impl<T> Keys<T> {
         Some((name, len, key.chain.clone()))
     }
 
+    /// Drops the first row of the next run unsent, so that its key starts over with a lookup.
+    pub(crate) fn give_up_run(&mut self) {
+        if let Some((key, len, _)) = self.pop_run(|_| false) {
+            self.stored(&key, len, Some(Setback::Retry));
+            self.sent(key);
+        }
+    }
+
     /// Continues with the key. Call this once the sink has accepted its whole run, or else after
     /// [`stored`](Self::stored).
     pub(crate) fn sent(&mut self, name: Arc<str>) {

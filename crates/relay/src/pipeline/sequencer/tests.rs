@@ -42,6 +42,12 @@ enum State {
     Delivered,
 }
 
+#[derive(Clone, Copy, PartialEq)]
+enum Faults {
+    Injected,
+    None,
+}
+
 struct Simulation {
     rng: StdRng,
     mutation: Option<Mutation>,
@@ -114,7 +120,7 @@ impl Simulation {
             parks: Vec::new(),
         };
 
-        (0..200).try_for_each(|_| simulation.step(true))?;
+        (0..200).try_for_each(|_| simulation.step(Faults::Injected))?;
         simulation.crash();
 
         for _ in 0..4000 {
@@ -122,7 +128,7 @@ impl Simulation {
             if rows.all(|state| *state == State::Delivered) {
                 return Ok(());
             }
-            simulation.step(false)?;
+            simulation.step(Faults::None)?;
         }
         Err(Violation::Stranded)
     }
@@ -134,21 +140,21 @@ impl Simulation {
         self.results.clear();
     }
 
-    fn step(&mut self, has_faults: bool) -> Result<(), Violation> {
+    fn step(&mut self, faults: Faults) -> Result<(), Violation> {
         let key = self.rng.random_range(0..KEYS);
         match self.rng.random_range(0..40) {
-            0..8 if has_faults => {
+            0..8 if faults == Faults::Injected => {
                 self.rows[key].push(State::Due);
                 if self.rng.random() {
                     offer(&mut self.keys, key, self.rows[key].len(), None);
                 }
             }
-            8 if has_faults => self.crash(),
+            8 if faults == Faults::Injected => self.crash(),
             9 if self.mutation != Some(Mutation::NoScan) => self.scan(),
             10..13 => self.poll(),
             13..15 => self.park(),
             15..22 => self.look_up(),
-            22..32 => return self.send(has_faults),
+            22..32 => return self.send(faults),
             32..40 => self.store_result(),
             _ => {}
         }
@@ -256,7 +262,7 @@ impl Simulation {
         }
     }
 
-    fn send(&mut self, has_faults: bool) -> Result<(), Violation> {
+    fn send(&mut self, faults: Faults) -> Result<(), Violation> {
         let Some((name, run)) = pop_run(&mut self.keys) else {
             return Ok(());
         };
@@ -269,7 +275,7 @@ impl Simulation {
             } else if number + self.max_in_flight <= self.received[key] {
                 return Err(Violation::LateRepeat);
             }
-            if has_faults && self.rng.random_ratio(1, 5) {
+            if faults == Faults::Injected && self.rng.random_ratio(1, 5) {
                 states.push(State::BackingOff);
                 break;
             }

@@ -4,7 +4,13 @@
 //! published under the *label* of each route, such as `created`. A message is *unroutable* if the
 //! destination had no consumer for it.
 
-use std::sync::{Arc, atomic::AtomicUsize};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
 use toa_outbox_core::{
     error::BoxError,
@@ -17,7 +23,7 @@ use toa_outbox_core::{
         message::Message,
         routes::{Rendering, RouteSet, Routes},
     },
-    sink::Outcome,
+    sink::{Outcome, options::SinkOptions},
     store::{sanitize_error, sanitize_reason},
     telemetry::{
         command::CliCommand,
@@ -31,24 +37,25 @@ use tokio::sync::{mpsc, oneshot};
 use super::{Worker, unrecorded::UnrecordedFailures};
 use crate::pipeline::{
     completion::{Ack, Completion, Written},
-    driver::Unrouted,
+    driver::{Driver, Unrouted},
     in_flight::Attempts,
+    limit::InFlightLimit,
     sendable::Sendable,
     sequencer::Sequencer,
 };
 
 /// A sink's worker, together with its routes, metrics and completer for one outbox.
 pub(crate) struct SinkHandle {
-    pub(crate) worker: Arc<Worker>,
-    pub(crate) all_routes: Arc<Routes>,
+    pub(super) worker: Arc<Worker>,
+    pub(super) all_routes: Arc<Routes>,
     /// The subset of `all_routes` that leads to this sink.
     pub(crate) routes: RouteSet,
     pub(crate) metrics: SinkMetrics,
-    pub(crate) completions: mpsc::UnboundedSender<Vec<Completion>>,
+    completions: mpsc::UnboundedSender<Vec<Completion>>,
     /// Set if the sink has key order.
     pub(crate) sequencer: Option<Arc<Sequencer>>,
     /// How many waiting messages were read in vain since the sink's pump last paused for them.
-    pub(crate) rereads: AtomicUsize,
+    rereads: AtomicUsize,
     pub(crate) unrecorded: UnrecordedFailures,
 }
 
@@ -64,6 +71,14 @@ pub(crate) struct RenderedRow {
     pub(crate) failed: Vec<(usize, BoxError)>,
 }
 
+/// How a message came by its outcome.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Handling {
+    Sent,
+    /// The worker returned it to the outbox without calling the sink.
+    HeldBack,
+}
+
 pub(crate) fn names_of(sinks: &[Arc<SinkHandle>]) -> Vec<Arc<str>> {
     sinks.iter().map(|sink| sink.worker.name.clone()).collect()
 }
@@ -73,6 +88,71 @@ pub(crate) fn routes_to<'a>(sinks: impl IntoIterator<Item = &'a Arc<SinkHandle>>
 }
 
 impl SinkHandle {
+    /// Connects `worker` to the `routes` of an outbox that has `all_routes`. The outcomes go to
+    /// `completions`.
+    pub(crate) fn new(
+        worker: &Arc<Worker>,
+        all_routes: &Arc<Routes>,
+        routes: RouteSet,
+        metrics: SinkMetrics,
+        completions: mpsc::UnboundedSender<Vec<Completion>>,
+    ) -> Self {
+        Self {
+            worker: worker.clone(),
+            all_routes: all_routes.clone(),
+            routes,
+            metrics,
+            completions,
+            sequencer: None,
+            rereads: AtomicUsize::new(0),
+            unrecorded: UnrecordedFailures::default(),
+        }
+    }
+
+    /// Adds a sequencer for the rows of `outbox`, if the sink has key order.
+    pub(crate) fn with_sequencer(self, outbox: &str, interval: Duration) -> Self {
+        Self {
+            sequencer: self.worker.add_sequencer(outbox, interval),
+            ..self
+        }
+    }
+
+    pub(crate) fn name(&self) -> &Arc<str> {
+        &self.worker.name
+    }
+
+    pub(crate) fn options(&self) -> &SinkOptions {
+        &self.worker.options
+    }
+
+    pub(crate) fn worker(&self) -> &Worker {
+        &self.worker
+    }
+
+    pub(crate) fn driver(&self) -> &Driver {
+        &self.worker.driver
+    }
+
+    /// Returns the limit on rows in flight, which the sink's outboxes share.
+    pub(crate) fn limit(&self) -> &InFlightLimit {
+        &self.worker.limit
+    }
+
+    /// See [`Driver::is_available`].
+    pub(crate) fn is_available(&self) -> bool {
+        self.worker.driver.is_available()
+    }
+
+    /// Counts a waiting message that was read in vain.
+    pub(super) fn record_reread(&self) {
+        self.rereads.fetch_add(1, Relaxed);
+    }
+
+    /// Returns how many waiting messages were read in vain since the last call.
+    pub(crate) fn take_rereads(&self) -> usize {
+        self.rereads.swap(0, Relaxed)
+    }
+
     /// Renders `row` for the routes of `attempts`. Every ordering mode does so here, so user code
     /// that fails or panics on a message does it before the message reaches the driver.
     pub(crate) fn render(
@@ -126,18 +206,18 @@ impl SinkHandle {
         Ok(rendering)
     }
 
-    /// Records the outcome of `message` on each of its `routes`. Unless it `was_sent`, the worker
-    /// has held it back.
+    /// Records the outcome of `message` on each of its `routes`.
     pub(crate) fn record_outcome(
         &self,
         routes: RouteSet,
         message: &Message,
         outcome: &Outcome,
-        was_sent: bool,
+        handling: Handling,
         completion: &mut Completion,
     ) {
         let row = &message.row;
         let name = row.event.name();
+        let was_sent = handling == Handling::Sent;
 
         for (index, route) in routes.iter().enumerate() {
             let attempt = completion.attempts.get(route);

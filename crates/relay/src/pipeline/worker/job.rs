@@ -7,12 +7,7 @@
 //! turns a row into messages for the sink's routes. A *run* is consecutive rows of one key that
 //! must be sent in order. They share an `Ack`, and rows outside a run have none.
 
-use std::{
-    collections::VecDeque,
-    mem,
-    sync::{Arc, atomic::Ordering::Relaxed},
-    time::Duration,
-};
+use std::{collections::VecDeque, mem, sync::Arc, time::Duration};
 
 use slab::Slab;
 use toa_outbox_core::{
@@ -21,10 +16,10 @@ use toa_outbox_core::{
     telemetry::metrics::InFlightGuard,
 };
 
-use super::handle::{RenderedRow, SinkHandle};
+use super::handle::{Handling, RenderedRow, SinkHandle};
 use crate::pipeline::{
     completion::{Ack, Completion},
-    limit::{Admission, Permit, Usage},
+    limit::{Admission, Permit, PermitKind, Usage},
     sendable::Sendable,
 };
 
@@ -39,30 +34,44 @@ pub(crate) struct Job {
 
 /// Collects the rows of a job, and meanwhile locks the sink's limit.
 pub(crate) struct JobBuilder<'a> {
-    pub(crate) sink: &'a Arc<SinkHandle>,
-    pub(crate) admission: Admission<'a>,
+    sink: &'a Arc<SinkHandle>,
+    admission: Admission<'a>,
     rows: VecDeque<(Sendable, Option<Ack>)>,
 }
 
 impl<'a> JobBuilder<'a> {
-    pub(crate) fn new(sink: &'a Arc<SinkHandle>, is_fresh: bool) -> Self {
+    pub(crate) fn new(sink: &'a Arc<SinkHandle>, kind: PermitKind) -> Self {
         Self {
-            admission: sink.worker.limit.lock(is_fresh),
+            admission: sink.limit().lock(kind),
             rows: VecDeque::new(),
             sink,
         }
     }
 
     /// Sends a job with only `row`. Returns `false` if the sink has no room for it.
-    pub(crate) fn try_send(sink: &'a Arc<SinkHandle>, row: Sendable, is_fresh: bool) -> bool {
-        let mut job = Self::new(sink, is_fresh);
-        if job.admission.has_room() {
+    pub(crate) fn try_send(sink: &'a Arc<SinkHandle>, row: Sendable, kind: PermitKind) -> bool {
+        let mut job = Self::new(sink, kind);
+        if job.has_room() {
             job.push(row);
         }
         job.build().map(Job::send).is_some()
     }
 
-    /// Adds a row. The caller must check that the limit [has room](Admission::has_room).
+    pub(crate) fn sink(&self) -> &'a SinkHandle {
+        self.sink
+    }
+
+    /// Returns `true` if the sink's limit admits another row.
+    pub(crate) fn has_room(&self) -> bool {
+        self.admission.has_room()
+    }
+
+    /// Returns `true` if sources skip the sink rather than wait for room.
+    pub(crate) fn is_slow(&self) -> bool {
+        self.admission.is_slow()
+    }
+
+    /// Adds a row. The caller must check that the job [has room](Self::has_room).
     pub(crate) fn push(&mut self, row: Sendable) {
         self.admission.admit(row.estimated_bytes());
         self.rows.push_back((row, None));
@@ -262,20 +271,19 @@ impl Jobs {
             .map(move |(routes, message)| (message, Reply { row: index, routes }))
     }
 
-    /// Records the outcome of a message on each of its routes. Unless it `was_sent`, the worker has
-    /// held it back.
+    /// Records the outcome of a message on each of its routes.
     pub(super) fn record(
         &mut self,
         reply: Reply,
         message: &Message,
         outcome: &Outcome,
-        was_sent: bool,
+        handling: Handling,
     ) {
         let ActiveRow {
             job, completion, ..
         } = &mut self.rows[reply.row];
         let sink = &self.jobs[*job].job.sink;
-        sink.record_outcome(reply.routes, message, outcome, was_sent, completion);
+        sink.record_outcome(reply.routes, message, outcome, handling, completion);
 
         self.release(reply);
     }
@@ -285,7 +293,7 @@ impl Jobs {
     pub(super) fn leave_waiting(&mut self, reply: Reply, delay: Duration) {
         let row = &mut self.rows[reply.row];
         row.completion.reread_in = Some(delay);
-        self.jobs[row.job].job.sink.rereads.fetch_add(1, Relaxed);
+        self.jobs[row.job].job.sink.record_reread();
         self.release(reply);
     }
 

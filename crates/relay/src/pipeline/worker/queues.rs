@@ -26,7 +26,10 @@ use toa_outbox_core::{
 };
 use tokio::time::Instant;
 
-use super::job::{Jobs, Reply, Run};
+use super::{
+    handle::Handling,
+    job::{Jobs, Reply, Run},
+};
 use crate::pipeline::driver::{
     BatchResult, BatchSlot, Blocked, Driver, Group, LEASE_EXPIRED, Load, MIN_BACKOFF,
 };
@@ -161,15 +164,13 @@ impl<'a> Queues<'a> {
     }
 
     /// Queues messages that were in a batch, or had to wait for one, ahead of the others.
-    fn requeue(&mut self, mut run: Run, is_bisecting: bool) {
-        if let Some(head) = run.pop_front() {
-            let entry = Entry::new(head, run, self.driver);
-            let queue = queue_for(&mut self.by_partition, &entry.message, self.driver);
-            queue.entries.push_front(entry);
-            if is_bisecting {
-                queue.is_bisecting = true;
-            }
-        }
+    /// Returns their queue, unless `run` is empty.
+    fn requeue(&mut self, mut run: Run) -> Option<&mut Queue> {
+        let head = run.pop_front()?;
+        let entry = Entry::new(head, run, self.driver);
+        let queue = queue_for(&mut self.by_partition, &entry.message, self.driver);
+        queue.entries.push_front(entry);
+        Some(queue)
     }
 
     /// Moves the messages that a breaker has begun to hold back out of the way of the others.
@@ -277,7 +278,9 @@ impl<'a> Queues<'a> {
             for message in sent.by_ref().take(len) {
                 run.push_front(message);
             }
-            self.requeue(run, true);
+            if let Some(queue) = self.requeue(run) {
+                queue.is_bisecting = true;
+            }
         }
     }
 
@@ -296,14 +299,14 @@ impl<'a> Queues<'a> {
                     self.jobs.release(reply);
                 } else {
                     has_failed = outcome.error().is_some();
-                    self.jobs.record(reply, &message, &outcome, true);
+                    self.jobs.record(reply, &message, &outcome, Handling::Sent);
                 }
             }
 
             if has_failed {
                 self.jobs.release_run(unsent);
             } else {
-                self.requeue(unsent, false);
+                self.requeue(unsent);
             }
         }
     }
@@ -580,7 +583,7 @@ impl Queue {
         for entry in self.entries.drain(..) {
             match delay {
                 Some(delay) if entry.message.is_waiting => jobs.leave_waiting(entry.reply, delay),
-                _ => jobs.record(entry.reply, &entry.message, &outcome, false),
+                _ => jobs.record(entry.reply, &entry.message, &outcome, Handling::HeldBack),
             }
             jobs.release_run(entry.followers);
         }

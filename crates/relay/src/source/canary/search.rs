@@ -55,17 +55,16 @@ impl<'a> Search<'a> {
 
     /// Returns `None` if the owned lanes have no such message, or the request has ended.
     pub(super) async fn run(mut self) -> Result<Option<Candidate>> {
-        let worker = &self.sink.worker;
         let store = self.outbox.store();
         // The outboxes take turns, which bounds the memory.
-        let _turn = worker.limit.lock_lookup().await;
+        let _turn = self.sink.limit().lock_lookup().await;
         let lanes = self.lanes.list();
         if lanes.is_empty() || !self.is_requested() {
             return Ok(None);
         }
 
         // A new row goes first, because one that has failed may be poison.
-        let mut order = worker.options.order;
+        let mut order = self.sink.options().order;
         if !order.has_cursor() {
             let new_rows = store.scan(RowClass::Unrouted).await?;
             if let Some(candidate) = self.examine(new_rows).await? {
@@ -78,13 +77,20 @@ impl<'a> Search<'a> {
         let labels = self.outbox.labels(self.lanes.routes_for(&lanes));
         let limit = ReadLimit::rows(READ_ROWS);
         let routed_rows = store
-            .find_due_for_sink(&worker.name, &labels, order, END_OF_BACKOFFS, &lanes, limit)
+            .find_due_for_sink(
+                self.sink.name(),
+                &labels,
+                order,
+                END_OF_BACKOFFS,
+                &lanes,
+                limit,
+            )
             .await?;
         self.examine(routed_rows).await
     }
 
     fn is_requested(&self) -> bool {
-        self.sink.worker.driver.canary_request().is_some()
+        self.sink.driver().canary_request().is_some()
     }
 
     async fn examine(&mut self, mut batches: Box<dyn RowCursor>) -> Result<Option<Candidate>> {
@@ -169,7 +175,7 @@ impl<'a> Search<'a> {
         let mut batches = self
             .outbox
             .store()
-            .find_sequenced(&self.sink.worker.name, &labels, &keys, 0, READ_ROWS)
+            .find_sequenced(self.sink.name(), &labels, &keys, 0, READ_ROWS)
             .await?;
 
         while let Some(mut batch) = batches.next_batch().await? {
@@ -223,7 +229,7 @@ impl<'a> Search<'a> {
     fn may_send(&self, delivery: &PendingDelivery) -> bool {
         match delivery.next_attempt_at {
             // A cursor sends these.
-            None => !self.sink.worker.options.order.has_cursor(),
+            None => !self.sink.options().order.has_cursor(),
             Some(PARKED) => true,
             // A delivery that has not failed keeps its schedule.
             Some(due_at) => delivery.error.is_some() || due_at <= self.outbox.now(),

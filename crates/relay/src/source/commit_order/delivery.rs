@@ -644,7 +644,7 @@ impl<'a> DeliveryLoop<'a> {
         stall.blockage = Some(
             stream
                 .sink
-                .worker
+                .worker()
                 .report_blockage(&reason.with_text(blockage)),
         );
         self.log_throttle.log(&format!("{row}: {reason}"), |_| {
@@ -695,9 +695,9 @@ impl<'a> DeliveryLoop<'a> {
             }
             // The row predates the sink's registration, so its state says nothing about this sink.
             StoredRow::Unrouted => false,
-            // Someone else has finished the row. Updating from an item with no row and no resume
-            // token (the two `None`s) clears the head's messages, but keeps its position.
-            StoredRow::Published => head.update(Item::new(head.phase, None, None)),
+            // Someone else has finished the row. Updating from an empty item clears the head's
+            // messages, but keeps its position.
+            StoredRow::Published => head.update(Item::empty(head.phase)),
             // `delete` clears the messages too. Unlike `update`, it also drops the results, which
             // have no row to be written to, and counts a row that Toa manages as lost.
             StoredRow::Deleted => {

@@ -76,6 +76,11 @@ impl Item {
         }
     }
 
+    /// Returns an item without a row or a resume token.
+    pub(super) fn empty(phase: Phase) -> Self {
+        Self::new(phase, None, None)
+    }
+
     pub(super) fn event_name(&self) -> Option<&str> {
         self.event.as_ref()?.name()
     }

@@ -190,6 +190,9 @@ mod tests {
 
     const INTERVAL: Duration = Duration::from_secs(5);
 
+    const WITH_NEIGHBOUR: bool = true;
+    const ALONE: bool = false;
+
     fn failure() -> Outcome {
         Outcome::Retry("500".into())
     }
@@ -204,23 +207,23 @@ mod tests {
         let mut head = HeadPolicy::new(0);
         for seconds in [1, 2, 4, 8, 5] {
             let delay = Duration::from_secs(seconds);
-            assert_eq!(fail(&mut head, true), Decision::Retry(delay));
+            assert_eq!(fail(&mut head, WITH_NEIGHBOUR), Decision::Retry(delay));
             assert_eq!(head.step, Step::Head);
         }
 
-        assert_eq!(fail(&mut head, true), Decision::Continue);
+        assert_eq!(fail(&mut head, WITH_NEIGHBOUR), Decision::Continue);
         assert_eq!(head.step, Step::Neighbour);
         head.on_neighbour(&Outcome::Delivered);
-        assert_eq!(fail(&mut head, true), Decision::DeadLetter);
+        assert_eq!(fail(&mut head, WITH_NEIGHBOUR), Decision::DeadLetter);
     }
 
     #[test]
     fn head_without_neighbour_is_never_dead_lettered() {
         let mut head = HeadPolicy::new(5);
         for _ in 0..100 {
-            assert_eq!(fail(&mut head, false), Decision::Retry(INTERVAL));
+            assert_eq!(fail(&mut head, ALONE), Decision::Retry(INTERVAL));
         }
-        assert_eq!(fail(&mut head, true), Decision::Continue);
+        assert_eq!(fail(&mut head, WITH_NEIGHBOUR), Decision::Continue);
     }
 
     #[test]
@@ -229,7 +232,7 @@ mod tests {
         let mut tests = Vec::new();
 
         while head.failures < 200 {
-            if fail(&mut head, true) == Decision::Continue {
+            if fail(&mut head, WITH_NEIGHBOUR) == Decision::Continue {
                 tests.push(head.failures);
                 let decision = head.on_neighbour(&failure());
                 assert_eq!(decision, Decision::Outage(Duration::ZERO));
@@ -241,12 +244,12 @@ mod tests {
     #[test]
     fn rejected_neighbour_or_throttling_voids_the_test() {
         let mut head = HeadPolicy::new(5);
-        fail(&mut head, true);
+        fail(&mut head, WITH_NEIGHBOUR);
         head.on_neighbour(&Outcome::Reject("400".into()));
-        assert_eq!(fail(&mut head, true), Decision::Continue);
+        assert_eq!(fail(&mut head, WITH_NEIGHBOUR), Decision::Continue);
         head.on_neighbour(&Outcome::Delivered);
         head.cancel_test();
-        assert_eq!(fail(&mut head, true), Decision::Continue);
+        assert_eq!(fail(&mut head, WITH_NEIGHBOUR), Decision::Continue);
     }
 
     #[test]
@@ -254,20 +257,23 @@ mod tests {
         let mut head = HeadPolicy::new(0);
         let policy = RetryPolicy::backoff();
         for _ in 0..10 {
-            assert!(!head.on_refusal(true, &policy, MIN_REFUSAL_TIME / 2));
-            assert!(!head.on_refusal(false, &policy, MIN_REFUSAL_TIME));
-            assert!(!head.on_refusal(true, &RetryPolicy::forever(), MIN_REFUSAL_TIME));
+            assert!(!head.on_refusal(WITH_NEIGHBOUR, &policy, MIN_REFUSAL_TIME / 2));
+            assert!(!head.on_refusal(ALONE, &policy, MIN_REFUSAL_TIME));
+            assert!(!head.on_refusal(WITH_NEIGHBOUR, &RetryPolicy::forever(), MIN_REFUSAL_TIME));
         }
 
-        assert!(head.on_refusal(true, &policy, MIN_REFUSAL_TIME));
+        assert!(head.on_refusal(WITH_NEIGHBOUR, &policy, MIN_REFUSAL_TIME));
         head.on_neighbour(&Outcome::Delivered);
-        assert!(!head.on_refusal(true, &policy, MIN_REFUSAL_TIME));
+        assert!(!head.on_refusal(WITH_NEIGHBOUR, &policy, MIN_REFUSAL_TIME));
         assert_eq!(head.failures, 0);
 
         for _ in 0..4 {
-            assert!(matches!(fail(&mut head, true), Decision::Retry(_)));
+            assert!(matches!(
+                fail(&mut head, WITH_NEIGHBOUR),
+                Decision::Retry(_)
+            ));
         }
-        assert_eq!(fail(&mut head, true), Decision::DeadLetter);
+        assert_eq!(fail(&mut head, WITH_NEIGHBOUR), Decision::DeadLetter);
     }
 
     #[test]
@@ -277,9 +283,9 @@ mod tests {
         let policy = RetryPolicy::backoff();
 
         while head.requests() < 40 {
-            if head.on_refusal(true, &policy, MIN_REFUSAL_TIME) {
+            if head.on_refusal(WITH_NEIGHBOUR, &policy, MIN_REFUSAL_TIME) {
                 tests.push(head.requests());
-                assert!(!head.on_refusal(true, &policy, MIN_REFUSAL_TIME));
+                assert!(!head.on_refusal(WITH_NEIGHBOUR, &policy, MIN_REFUSAL_TIME));
             }
         }
         assert_eq!((tests, head.failures), (vec![3, 5, 9, 17, 33], 0));
@@ -289,7 +295,7 @@ mod tests {
     fn policy_without_dead_letters_retries_only_the_head() {
         let mut head = HeadPolicy::new(0);
         let policy = RetryPolicy::forever();
-        let mut fail = |outcome| head.on_head_failure(&outcome, true, &policy, INTERVAL);
+        let mut fail = |outcome| head.on_head_failure(&outcome, WITH_NEIGHBOUR, &policy, INTERVAL);
         let seconds = Duration::from_secs;
         assert_eq!(fail(failure()), Decision::Retry(seconds(1)));
         for delay in [2, 4, 5, 5] {

@@ -73,12 +73,12 @@ impl CommitOrderDelivery {
             }
 
             // The feed never returns some due rows, such as scheduled ones. Pass their ids on in an
-            // item with neither a row nor a resume token (the two `None`s), so that the next
-            // checkpoint hands them to the pumps, which poll for due rows.
+            // empty item, so that the next checkpoint hands them to the pumps, which poll for due
+            // rows.
             if !entry.passed_rows.is_empty() {
                 let item = Item {
                     passed_rows: entry.passed_rows,
-                    ..Item::new(entry.phase, None, None)
+                    ..Item::empty(entry.phase)
                 };
                 if items.send(item).await.is_err() {
                     return Ok(());

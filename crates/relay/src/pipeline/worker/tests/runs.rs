@@ -7,6 +7,7 @@ use toa_outbox_core::sink::{BatchError, Outcome};
 use tokio::time::timeout;
 
 use super::simulation::{Call, DAY, Response, Setup, Simulation};
+use crate::pipeline::limit::PermitKind;
 
 const LATENCY: Duration = Duration::from_millis(10);
 
@@ -80,7 +81,7 @@ async fn runs_behind_a_hanging_partition_leave_permits_to_the_others() {
         let runs = join_all(runs.map(|start| simulation.send_run(start..start + len)));
         assert!(timeout(Duration::from_secs(5), runs).await.is_err());
 
-        let ready = simulation.worker.limit.ready(false);
+        let ready = simulation.worker.limit.ready(PermitKind::Backlog);
         assert!(ready.now_or_never().is_some(), "runs of {len}");
     }
 }

@@ -7,7 +7,7 @@ use std::{
     borrow::Cow,
     mem::take,
     ops::Range,
-    sync::{Arc, Mutex, atomic::Ordering::Relaxed},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -45,6 +45,7 @@ use crate::{
         completion::{Ack, Completion},
         driver::Driver,
         in_flight::Attempts,
+        limit::PermitKind,
         sendable::Sendable,
         worker::{JobBuilder, SinkHandle, Worker, Workers},
     },
@@ -235,27 +236,27 @@ impl Setup {
         simulation.renew_lease();
 
         // The pumps never yield while there are permits, so that the first batch is a full one.
-        tokio::spawn(unconstrained(simulation.clone().pump(false)));
-        tokio::spawn(unconstrained(simulation.clone().pump(true)));
+        tokio::spawn(unconstrained(simulation.clone().pump(Polled::NewRows)));
+        tokio::spawn(unconstrained(simulation.clone().pump(Polled::Retries)));
         tokio::spawn(simulation.clone().store_outcomes(completions));
         simulation
     }
+}
+
+/// The rows that a pump reads.
+#[derive(PartialEq)]
+enum Polled {
+    NewRows,
+    Retries,
 }
 
 type Completions = mpsc::UnboundedReceiver<Vec<Completion>>;
 
 fn connect(worker: &Arc<Worker>, routes: &Arc<Routes>) -> (Arc<SinkHandle>, Completions) {
     let (completions, receiver) = mpsc::unbounded_channel();
-    let sink = SinkHandle {
-        worker: worker.clone(),
-        all_routes: routes.clone(),
-        routes: RouteSet::single(0),
-        metrics: routes.metrics("hook", true),
-        completions,
-        sequencer: None,
-        rereads: Default::default(),
-        unrecorded: Default::default(),
-    };
+    let has_entities = true;
+    let metrics = routes.metrics("hook", has_entities);
+    let sink = SinkHandle::new(worker, routes, RouteSet::single(0), metrics, completions);
     (Arc::new(sink), receiver)
 }
 
@@ -308,7 +309,10 @@ impl Simulation {
     pub(super) async fn commit(self: &Arc<Self>, count: usize, period: Duration) {
         for _ in 0..count {
             if self.driver().is_available() {
-                self.offer(self.insert(1, self.settings.interval * 3).start, true);
+                self.offer(
+                    self.insert(1, self.settings.interval * 3).start,
+                    PermitKind::Fresh,
+                );
             } else {
                 self.insert(1, Duration::ZERO);
             }
@@ -341,7 +345,8 @@ impl Simulation {
     }
 
     /// Offers the due rows in lane order. An interrupted poll resumes at the lane where it stopped.
-    async fn pump(self: Arc<Self>, polls_retries: bool) {
+    async fn pump(self: Arc<Self>, polled: Polled) {
+        let polls_retries = polled == Polled::Retries;
         let mut ticks = ticker(self.settings.interval);
         let mut start_lane = 0;
         let mut wakeups = self.wakeups.subscribe();
@@ -375,12 +380,12 @@ impl Simulation {
                 }
                 let current = lock(&self.rows)[row];
                 if is_due(&current) && !current.is_claimed {
-                    self.offer(row, false);
+                    self.offer(row, PermitKind::Backlog);
                 }
             }
 
             let rereads = if polls_retries {
-                self.handle.rereads.swap(0, Relaxed) as u32
+                self.handle.take_rereads() as u32
             } else {
                 0
             };
@@ -390,7 +395,7 @@ impl Simulation {
 
     async fn wait_capacity(&self) -> bool {
         while self.driver().is_available() {
-            if timeout(TICK * 10, self.worker.limit.ready(false))
+            if timeout(TICK * 10, self.worker.limit.ready(PermitKind::Backlog))
                 .await
                 .is_ok()
             {
@@ -400,7 +405,7 @@ impl Simulation {
         false
     }
 
-    fn sendable(&self, row: usize, state: &RowState, is_fresh: bool) -> Sendable {
+    fn sendable(&self, row: usize, state: &RowState, kind: PermitKind) -> Sendable {
         let mut attempts = Attempts::default();
         let attempt = Attempt {
             attempts: state.attempts,
@@ -417,7 +422,7 @@ impl Simulation {
             lease: Lease {
                 routes: RouteSet::single(0),
                 deadline: LeaseDeadline::Shared(self.lease.clone()),
-                by_writer: is_fresh,
+                by_writer: kind == PermitKind::Fresh,
             },
             is_routed: false,
         }
@@ -427,9 +432,11 @@ impl Simulation {
     /// delivered, in the order of their completions.
     pub(super) async fn send_run(&self, rows: Range<usize>) -> Vec<usize> {
         let (sink, mut receiver) = connect(&self.worker, &self.handle.all_routes);
-        let mut job = JobBuilder::new(&sink, false);
+        let mut job = JobBuilder::new(&sink, PermitKind::Backlog);
         let len = rows.len();
-        rows.for_each(|row| job.push(self.sendable(row, &RowState::default(), false)));
+        rows.for_each(|row| {
+            job.push(self.sendable(row, &RowState::default(), PermitKind::Backlog))
+        });
         job.end_run(len, &Ack::new(len).0);
         job.build().unwrap().send();
         drop(sink);
@@ -442,11 +449,11 @@ impl Simulation {
         delivered
     }
 
-    fn offer(&self, row: usize, is_fresh: bool) {
+    fn offer(&self, row: usize, kind: PermitKind) {
         assert!(!self.worker.has_stopped(), "the worker has stopped");
         let state = &mut lock(&self.rows)[row];
-        let sendable = self.sendable(row, state, is_fresh);
-        state.is_claimed = JobBuilder::try_send(&self.handle, sendable, is_fresh);
+        let sendable = self.sendable(row, state, kind);
+        state.is_claimed = JobBuilder::try_send(&self.handle, sendable, kind);
     }
 
     /// Imitates the completer. A job without a completion leaves its row claimed, which fails the
