@@ -252,7 +252,7 @@ impl Sidecar {
                 }
             };
 
-            let registry = &self.relay.registry_cache().registry;
+            let registry = self.relay.registry();
             // A recreated outbox has a new collection id. Record it, to recognize the outbox if it
             // is renamed later.
             id_checks += ID_CHECKS_PER_ROUND;

@@ -287,8 +287,7 @@ impl<DB: SqlDatabase> SqlOutbox<DB> {
             Ok(()) => writer.write_row(connection, &row).await?,
             // The backlog is full, but a duplicate of a stored event needs no capacity. Only an id
             // that the caller chose can be stored already. `compare` returns whether the stored
-            // event is the same, or `None` if there is none. `false` says that no insert has shown
-            // the id to exist.
+            // event is the same, or `None` if there is none.
             Err(full) if row.has_own_id => writer
                 .compare(connection, &row, StoredRow::Possible)
                 .await?

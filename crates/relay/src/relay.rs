@@ -76,7 +76,7 @@ use crate::{
         stats::{StatsCollector, StatsWriter},
         worker::{SinkHandle, Worker, Workers, names_of},
     },
-    registry::cache::RegistryCache,
+    registry::{Registry, cache::RegistryCache},
     source::{
         canary::CanarySource,
         commit_order::CommitOrderDelivery,
@@ -461,12 +461,9 @@ impl Relay {
             pumps.push(new_pump(dispatcher, None));
         }
         for source in [dispatcher, ordered] {
-            pumps.extend(
-                source
-                    .sinks()
-                    .iter()
-                    .map(|sink| new_pump(source, Some(sink))),
-            );
+            for sink in source.sinks() {
+                pumps.push(new_pump(source, Some(sink)));
+            }
         }
 
         for pump in &pumps {
@@ -638,6 +635,10 @@ impl Relay {
 
     pub fn settings(&self) -> &Settings {
         &self.settings
+    }
+
+    pub fn registry(&self) -> &Registry {
+        &self.registry.registry
     }
 
     pub fn registry_cache(&self) -> &RegistryCache {

@@ -297,9 +297,9 @@ impl Builder<Database> {
         }
 
         if self.settings.auto_migrate {
-            // Create the collection and its indexes (`true` allows changes). `declare` then stores
-            // the outbox's name and retention in the registry, for the relays to read.
-            store.ensure_schema(true).await?;
+            // Create the collection and its indexes. `declare` then stores the outbox's name and
+            // retention in the registry, for the relays to read.
+            store.ensure_schema(self.settings.auto_migrate).await?;
             match self.declare(database, &store, &snapshot).await {
                 // A writer needs only `insert` on an outbox that an administrator has created.
                 Err(error) if error.is_unauthorized() => {

@@ -22,8 +22,10 @@ use super::{
     Mode, Outbox, StagedRow,
     commit::{Session, TransactionContext, run_transaction, start_session},
 };
-use crate::client::backlog::LimitMode;
-use crate::client::event::{Cancellation, Event};
+use crate::client::{
+    backlog::LimitMode,
+    event::{Cancellation, Event},
+};
 use toa_outbox_mongodb::error::standalone_error;
 
 /// The handle passed to the body of [`Outbox::transaction`].

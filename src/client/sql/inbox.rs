@@ -181,8 +181,8 @@ impl<DB: SqlDatabase> Builder<Pool<DB>> {
             async move {
                 let (consumer, budget, pool, inbox, handler) = &*shared;
                 let key = message_key(consumer, &message)?;
-                // The permits limit the handlers to half of the pool, and leave the other half to the
-                // application.
+                // The permits limit the handlers to half of the pool, and leave the other half to
+                // the application.
                 let _permit = budget.acquire().await?;
 
                 // `unavailable` keeps a database outage from using up the message's attempts.

@@ -248,15 +248,8 @@ impl Dispatcher {
             // decides whether a retry is due, and a row that has failed is left to a lookup anyway.
             let loaded = lease.and_then(|lease| {
                 let remaining = &candidate.remaining;
-                sequencer::load(
-                    row,
-                    remaining,
-                    sequence.number,
-                    lease,
-                    self.outbox.routes(),
-                    0,
-                )
-                .ok()
+                let all_routes = self.outbox.routes();
+                sequencer::load(row, remaining, sequence.number, lease, all_routes, 0).ok()
             });
 
             let to_ref = || row.to_ref();
@@ -355,19 +348,14 @@ impl Dispatcher {
         // `claim` calls the closure with the routes that are neither in flight nor recently
         // completed. If there are none, it does not call it, and the row is a duplicate.
         let mut is_duplicate = true;
-        claims.claim(
-            &candidate.row.to_ref(),
-            &attempts,
-            source,
-            claimant,
-            |free| {
-                is_duplicate = false;
-                intakes
-                    .iter_mut()
-                    .map(|intake| intake.admit(candidate, free))
-                    .collect()
-            },
-        );
+        let id = candidate.row.to_ref();
+        claims.claim(&id, &attempts, source, claimant, |free| {
+            is_duplicate = false;
+            intakes
+                .iter_mut()
+                .map(|intake| intake.admit(candidate, free))
+                .collect()
+        });
 
         if is_duplicate {
             for sink in self.sinks_for(routes) {

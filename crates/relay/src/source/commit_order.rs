@@ -187,7 +187,7 @@ impl CommitOrderDelivery {
     }
 
     fn routes(&self) -> &Routes {
-        &self.outbox.routes()
+        self.outbox.routes()
     }
 
     /// Returns this instance's routes to the sink.

@@ -55,16 +55,16 @@ impl HandlerMonitor {
     /// `previous` holds the time at which each handler was first found absent. Returns those times
     /// for the next call.
     async fn run_once(&self, previous: Absences) -> Result<Absences> {
-        let outbox = self.outbox.table();
+        let table = self.outbox.table();
         let snapshot = self.outbox.snapshot();
         let mut absences = Absences::new();
         // A newer release has upgraded the outbox, so this one must not update its rows. In one
         // that has moved, no instance can run a handler.
-        if snapshot.newer_format(outbox).is_some() || snapshot.moved(outbox).is_some() {
+        if snapshot.newer_format(table).is_some() || snapshot.moved(table).is_some() {
             return Ok(absences);
         }
 
-        for handler in snapshot.sinks_for(outbox).filter(|sink| !sink.is_removed()) {
+        for handler in snapshot.sinks_for(table).filter(|sink| !sink.is_removed()) {
             // Only handlers have a grace period, and one that this instance runs is not absent.
             let is_local = !self.outbox.routes().for_sink(&handler.sink).is_empty();
             let Some(grace) = handler.grace.filter(|_| !is_local) else {
@@ -76,7 +76,7 @@ impl HandlerMonitor {
                 // sink adds this handler's entry. If there is none, the new rows must be included
                 // here.
                 let is_alone = snapshot
-                    .sinks_for(outbox)
+                    .sinks_for(table)
                     .all(|sink| sink.is_abandoned || sink.is_removed());
                 let scope = if is_alone { Scope::All } else { Scope::Routed };
                 self.end_deliveries(handler, scope).await?;
@@ -84,7 +84,7 @@ impl HandlerMonitor {
             }
 
             let membership = MembershipSnapshot::load(self.outbox.registry().database()).await?;
-            if membership.may_run(outbox, &handler.sink) {
+            if membership.may_run(table, &handler.sink) {
                 continue;
             }
 

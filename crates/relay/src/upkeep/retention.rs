@@ -18,7 +18,6 @@ pub(crate) struct Cleaner {
     /// This instance's setting. A restored backup can bring back a shorter one in the manifest.
     pub(crate) configured: Option<Retention>,
     pub(crate) may_migrate: bool,
-
     pub(crate) operation: Operation,
 }
 
@@ -59,7 +58,8 @@ impl Cleaner {
         let Some(Retention::For(retention)) = self.retention(&self.outbox.snapshot()) else {
             return Ok(());
         };
-        if !self.outbox.store().has_expired(retention).await? {
+        let store = self.outbox.store();
+        if !store.has_expired(retention).await? {
             return Ok(());
         }
 
@@ -73,11 +73,7 @@ impl Cleaner {
         // The cached retention may have just been raised.
         let mut snapshot = self.outbox.registry_cache().refresh().await?;
         while let Some(Retention::For(retention)) = self.retention(&snapshot)
-            && self
-                .outbox
-                .store()
-                .delete_expired(retention, is_held())
-                .await?
+            && store.delete_expired(retention, is_held()).await?
         {
             snapshot = self.outbox.registry_cache().fresh_snapshot().await?;
         }
@@ -87,9 +83,9 @@ impl Cleaner {
     /// Returns the longer of the stored and the configured retention, or `None` to leave the
     /// outbox alone.
     fn retention(&self, snapshot: &RegistrySnapshot) -> Option<Retention> {
-        let outbox = self.outbox.table();
-        snapshot.check_format(outbox).ok()?;
-        let stored = snapshot.retention(outbox)?;
+        let table = self.outbox.table();
+        snapshot.check_format(table).ok()?;
+        let stored = snapshot.retention(table)?;
 
         Some(match (stored, self.configured.unwrap_or(stored)) {
             (Retention::For(stored), Retention::For(configured)) => {

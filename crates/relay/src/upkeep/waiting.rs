@@ -171,8 +171,9 @@ impl Prober {
             label: None,
         };
 
-        let rule = self.sink.driver().unrouted(waiting.partition);
-        if rule == Unrouted::Skip || self.sink.driver().is_forgotten(waiting.partition) {
+        let driver = self.sink.driver();
+        let rule = driver.unrouted(waiting.partition);
+        if rule == Unrouted::Skip || driver.is_forgotten(waiting.partition) {
             return self.update(waiting, Transition::StopWaiting(waiting)).await;
         }
         // They would arrive after later messages, so only an operator may send them.

@@ -223,7 +223,8 @@ impl DryRun<'_> {
         }
         failures.extend(outbox(self.database, store, self.role, ordered_sink).await);
         // This stands in for migrating, which writes.
-        if let Err(error) = store.ensure_schema(false, self.role).await {
+        let auto_migrate = false;
+        if let Err(error) = store.ensure_schema(auto_migrate, self.role).await {
             failures.push((IssueKind::Schema, error));
         }
         failures

@@ -172,7 +172,10 @@ proptest! {
     })]
 
     #[test]
-    fn good_traffic_flows_and_failing_traffic_is_cheap((shape, mix) in mixes(), backlog in 0..200_usize) {
+    fn good_traffic_flows_and_failures_are_cheap(
+        (shape, mix) in mixes(),
+        backlog in 0..200_usize,
+    ) {
         let mut builder = tokio::runtime::Builder::new_current_thread();
         let runtime = builder.enable_time().start_paused(true).build().unwrap();
         runtime.block_on(check_mix(shape, mix, backlog));
