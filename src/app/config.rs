@@ -187,8 +187,8 @@ impl Config {
             let unsent: Vec<_> = consumed
                 .iter()
                 .filter(|id| id.kind() == EventKind::Change)
-                .filter(|id| sent.iter().all(|route| route.id.label != id.label))
-                .map(|id| &*id.label)
+                .filter(|id| sent.iter().all(|route| route.id.matcher != id.matcher))
+                .map(|id| &*id.matcher)
                 .collect();
 
             if !unsent.is_empty() {

@@ -304,7 +304,7 @@ impl<D> Builder<D> {
             let routes = self
                 .component
                 .sink_routes(&new.name, slice::from_ref(pattern));
-            routes.into_iter().map(|route| route.id.label).collect()
+            routes.into_iter().map(|route| route.id.matcher).collect()
         };
 
         let new_labels = labels(&new.pattern);

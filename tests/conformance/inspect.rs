@@ -97,7 +97,7 @@ pub(super) fn parse_filter(options: &str) -> RowQuery {
                 filter.state = Some(states.find(|state| state.as_str() == value).unwrap());
             }
             "sink" => filter.sink = Some(value.into()),
-            "event" => filter.labels.push(value.into()),
+            "event" => filter.event_names.push(value.into()),
             "reason" => filter.reason = Some(value.into()),
             "partition" => filter.partition = Some(value.into()),
             "key" => filter.key = Some(value.into()),
@@ -270,7 +270,7 @@ async fn reports_summarize_the_rows() {
     );
     let is_due_again = failures.iter().map(|group| group.next_attempt.is_some());
     assert_eq!(Vec::from_iter(is_due_again), [false, false, true]);
-    assert_eq!(sorted(&failures[0].labels), ["boiled", "poured"]);
+    assert_eq!(sorted(&failures[0].event_names), ["boiled", "poured"]);
     assert!((failures[0].since.unwrap()..=failures[0].last.unwrap()).contains(&middle));
 
     for (require_digest, malformed) in [(false, 0), (true, 4)] {

@@ -168,7 +168,7 @@ impl Arguments {
         let waiting = Waiting {
             sink: &route.sink,
             partition,
-            label: None,
+            matcher: None,
         };
         [
             Transition::Complete { registry, updates },
@@ -344,7 +344,7 @@ impl Model {
         ] {
             let is_polled = |entry: &PendingDelivery| {
                 *entry.route.sink == *sink
-                    && labels.contains(&&*entry.route.label)
+                    && labels.contains(&&*entry.route.matcher)
                     && order.is_due(entry.next_attempt_at, now)
             };
             let expected =
@@ -380,7 +380,7 @@ impl Model {
         let is_waiting = |state| {
             has_delivery(state, |entry| {
                 *entry.route.sink == *sink
-                    && labels.contains(&&*entry.route.label)
+                    && labels.contains(&&*entry.route.matcher)
                     && entry.attempt.replays == 0
             })
         };

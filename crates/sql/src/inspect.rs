@@ -107,8 +107,8 @@ impl Table {
                 deliveries: 1,
                 // A delivery also has an error if it was postponed without being attempted.
                 was_attempted: record.int(2)? > 0,
-                labels: [name.to_owned()].into(),
-                has_more_labels: false,
+                event_names: [name.to_owned()].into(),
+                has_more_names: false,
                 since: dead_at,
                 last: dead_at,
                 next_attempt: due.map(Date),
@@ -134,7 +134,7 @@ impl Inspector for Table {
     async fn failure_stats(&self, max_rows: u64) -> Result<Vec<FailureStats>> {
         let mut scans = Vec::new();
         for route in self.outstanding_routes().await? {
-            let scan = self.scan_route(&route.sink, &route.label);
+            let scan = self.scan_route(&route.sink, &route.matcher);
             scans.push((false, self.marked_routed(scan).await?));
         }
         scans.push((true, self.marked(self.scan_dead(None)).await?));
@@ -218,7 +218,7 @@ impl Inspector for Table {
         let mut unknown = Vec::new();
         for route in self.outstanding_routes().await? {
             if !known.contains(&route) && unknown.len() < MAX_UNKNOWN_ROUTES {
-                let scan = self.scan_route(&route.sink, &route.label);
+                let scan = self.scan_route(&route.sink, &route.matcher);
                 unknown.push((route, self.measure(&[scan], u64::MAX).await?.0));
             }
         }

@@ -87,7 +87,7 @@ impl From<FilterArgs> for RowQuery {
             ids: args.ids,
             state: args.state,
             sink: args.sink,
-            labels: args.labels,
+            event_names: args.labels,
             reason: args.reason,
             partition: args.partition,
             since: args.since,

@@ -214,7 +214,7 @@ fn describe_detail(issue: &Issue, cause: &Cause<'_>) -> String {
 
 /// Returns `events: placed; likely cause: message; retry in 5m`.
 fn describe_deliveries(failure: &FailureSummary) -> String {
-    let events = format_plain(&json!(failure.reason.labels));
+    let events = format_plain(&json!(failure.reason.event_names));
     let likely_cause = format_plain(&json!(failure.likely_cause));
     let wait = failure.reason.next_attempt.map(|at| at.0 - now_millis());
     let retry = match wait {
@@ -222,7 +222,7 @@ fn describe_deliveries(failure: &FailureSummary) -> String {
         Some(_) => "; retry due",
         None => "",
     };
-    let more = if failure.reason.has_more_labels {
+    let more = if failure.reason.has_more_names {
         " and more"
     } else {
         ""

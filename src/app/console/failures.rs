@@ -112,8 +112,8 @@ fn pagination(page: &FailurePage<'_>) -> Markup {
 fn cells(group: &FailureSummary, health: &Report, session: &Session) -> Vec<Markup> {
     let stats = &group.reason;
     let (cause, evidence) = describe_likely_cause(group.likely_cause);
-    let mut events = Vec::from_iter(stats.labels.clone()).join(", ");
-    if stats.has_more_labels {
+    let mut events = Vec::from_iter(stats.event_names.clone()).join(", ");
+    if stats.has_more_names {
         events += ", and more";
     }
     let components = Vec::from_iter(group.components.clone()).join(", ");

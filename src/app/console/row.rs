@@ -113,7 +113,7 @@ impl RowPage {
                 ("id", self.id.as_str()),
                 ("outbox", row.outbox.selector()),
                 ("sink", &delivery.route.sink),
-                (label_param, &delivery.route.label),
+                (label_param, &delivery.route.matcher),
                 ("action", action),
                 ("state", state),
             ]

@@ -128,7 +128,7 @@ impl Search {
             dead_letters,
             state,
             sink: params.get_owned("sink"),
-            labels: labels.map(str::to_owned).collect(),
+            event_names: labels.map(str::to_owned).collect(),
             reason: params.get_owned("reason"),
             partition: params.get_owned("partition"),
             key: params.get_owned("key"),

@@ -86,8 +86,8 @@ pub struct CanaryId(pub String);
 pub struct CanaryMessage {
     pub outbox: String,
     pub row: String,
-    /// The label or event name. Empty if the row is unreadable.
-    pub label: String,
+    /// Empty if the row is unreadable.
+    pub event_name: String,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -13,19 +13,19 @@ pub const NAMED_PREFIX: &str = "*";
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RouteId {
     pub sink: Arc<str>,
-    pub label: Arc<str>,
+    pub matcher: Arc<str>,
 }
 
 impl RouteId {
     pub fn new(sink: &str, label: &str) -> Self {
         Self {
             sink: sink.into(),
-            label: label.into(),
+            matcher: label.into(),
         }
     }
 
     pub fn kind(&self) -> EventKind {
-        if self.label.starts_with(NAMED_PREFIX) {
+        if self.matcher.starts_with(NAMED_PREFIX) {
             EventKind::Named
         } else {
             EventKind::Change
@@ -70,7 +70,7 @@ pub fn retain_used(routes: &mut Vec<RouteId>, unused: &[RouteId]) {
 
 impl fmt::Display for RouteId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.sink, self.label)
+        write!(f, "{}/{}", self.sink, self.matcher)
     }
 }
 
@@ -78,7 +78,7 @@ impl Serialize for RouteId {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut route = serializer.serialize_struct("RouteId", 2)?;
         route.serialize_field("sink", &*self.sink)?;
-        route.serialize_field("label", &*self.label)?;
+        route.serialize_field("label", &*self.matcher)?;
         route.end()
     }
 }

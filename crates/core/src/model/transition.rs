@@ -116,14 +116,16 @@ pub struct Waiting<'a> {
     pub sink: &'a str,
     pub partition: &'a str,
     /// Limits them to one route.
-    pub label: Option<&'a str>,
+    pub matcher: Option<&'a str>,
 }
 
 impl Waiting<'_> {
     pub fn selects(&self, entry: &SkippedDelivery) -> bool {
         *entry.route.sink == *self.sink
             && entry.waits_in() == Some(self.partition)
-            && self.label.is_none_or(|label| *entry.route.label == *label)
+            && self
+                .matcher
+                .is_none_or(|label| *entry.route.matcher == *label)
     }
 }
 

@@ -446,7 +446,7 @@ impl Component {
         MessageType {
             component: self.id().into(),
             namespace_len: self.namespace.len(),
-            label: label.into(),
+            event_name: label.into(),
             entity_fields: self.entity_fields.clone(),
             was_taken_over: self.was_taken_over,
         }
@@ -617,7 +617,7 @@ mod tests {
             let routes = label_routes(&pots(), Some(&names)).unwrap().list;
             routes
                 .iter()
-                .map(|route| route.id.label.to_string())
+                .map(|route| route.id.matcher.to_string())
                 .collect()
         };
         assert_eq!(labels("placed placed"), ["*:placed"]);
@@ -641,7 +641,7 @@ mod tests {
     fn route_labels(patterns: &[&str]) -> Vec<String> {
         let patterns: Vec<String> = patterns.iter().map(|&pattern| pattern.to_owned()).collect();
         let routes = pots().sink_routes(&"hook".into(), &patterns).into_iter();
-        routes.map(|route| route.id.label.to_string()).collect()
+        routes.map(|route| route.id.matcher.to_string()).collect()
     }
 
     #[test]

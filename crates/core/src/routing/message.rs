@@ -103,7 +103,7 @@ impl Message {
 
     /// Returns the label of a change, or the name of a named event.
     pub fn label(&self) -> &str {
-        &self.message_type.label
+        &self.message_type.event_name
     }
 
     /// Returns the component as `<namespace>.<name>`.
@@ -341,7 +341,7 @@ pub struct MessageType {
     pub component: Arc<str>,
     /// In bytes. Both parts of the component may contain dots.
     pub(crate) namespace_len: usize,
-    pub label: Arc<str>,
+    pub event_name: Arc<str>,
     pub(crate) entity_fields: EntityFields,
     /// Whether the component was taken over from Toa.
     pub(crate) was_taken_over: bool,
@@ -350,7 +350,7 @@ pub struct MessageType {
 impl MessageType {
     pub(super) fn with_label(&self, label: &Arc<str>) -> Self {
         Self {
-            label: label.clone(),
+            event_name: label.clone(),
             ..self.clone()
         }
     }

@@ -64,13 +64,13 @@ impl fmt::Debug for Route {
 /// Each pattern is a separate route, so a new pattern stays outstanding during a rolling deploy.
 /// With a shared route, an older instance would complete the delivery without sending anything.
 pub fn matches_name(route: &RouteId, name: &str) -> bool {
-    &*route.label == NAMED_PREFIX
+    &*route.matcher == NAMED_PREFIX
         || name_pattern(route).is_some_and(|pattern| pattern::matches(pattern, name))
 }
 
 /// Returns the pattern of a route that carries only some named events.
 fn name_pattern(route: &RouteId) -> Option<&str> {
-    route.label.strip_prefix(NAMED_PREFIX)?.strip_prefix(':')
+    route.matcher.strip_prefix(NAMED_PREFIX)?.strip_prefix(':')
 }
 
 /// Returns `true` if `route` can carry the event called `name`, or else an entity change. Does not
@@ -94,7 +94,7 @@ impl Route {
         Self {
             id: RouteId {
                 sink: sink.clone(),
-                label: message_type.label.clone(),
+                matcher: message_type.event_name.clone(),
             },
             label,
             message_type: Arc::new(message_type),
@@ -381,7 +381,7 @@ impl Routes {
         let labels = self
             .list
             .iter()
-            .map(|route| has_counters(route).then_some(&*route.id.label));
+            .map(|route| has_counters(route).then_some(&*route.id.matcher));
         SinkMetrics::new(self.component(), sink, labels)
     }
 

@@ -92,7 +92,7 @@ impl Selector {
 
     /// Decodes [`to_route`](Self::to_route). An unknown format selects all events.
     pub fn from_route(route: &RouteId) -> Self {
-        serde_json::from_str(&route.label).unwrap_or_else(|_| Self::all())
+        serde_json::from_str(&route.matcher).unwrap_or_else(|_| Self::all())
     }
 
     /// Returns the patterns as they were written, or `None` for lists of labels.

@@ -295,7 +295,7 @@ impl Segment {
             Self::Literal(text) => Some(text),
             Self::Namespace => Some(route.namespace()),
             Self::Name => Some(route.name()),
-            Self::Label => Some(&route.label),
+            Self::Label => Some(&route.event_name),
             _ => None,
         }
     }

@@ -42,7 +42,7 @@ pub fn encoded_message(row: &str, body: &[u8], encoding: Encoding) -> Message {
     let route = MessageType {
         component: "tea.pots".into(),
         namespace_len: 3,
-        label: "created".into(),
+        event_name: "created".into(),
         ..MessageType::default()
     };
     let row = Row {

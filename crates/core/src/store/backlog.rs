@@ -101,7 +101,7 @@ impl WaitingPartition {
         Waiting {
             sink: &route.sink,
             partition: &self.name,
-            label: Some(&route.label),
+            matcher: Some(&route.matcher),
         }
     }
 }

@@ -35,7 +35,7 @@ use crate::{
 
 pub use cursor::Cursor;
 pub(crate) use cursor::Mark;
-pub use failures::MAX_LABELS;
+pub use failures::MAX_LISTED_NAMES;
 pub use failures::{FailureStats, group_by_cause, merge_by_cause};
 pub use malformed::{Diagnosis, SCAN_TIMEOUT, state_problem};
 pub use malformed::{InvalidRows, MAX_UNREADABLE, SAMPLE_ROWS, ScanDepth, UnreadableReport};

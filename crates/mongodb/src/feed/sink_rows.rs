@@ -154,7 +154,7 @@ impl SinkRows {
     }
 
     pub(super) fn unscheduled_filter(&self, routes: &[RouteId]) -> Document {
-        let labels: Vec<&str> = routes.iter().map(|route| &*route.label).collect();
+        let labels: Vec<&str> = routes.iter().map(|route| &*route.matcher).collect();
         doc! { "$elemMatch": {
             "sink": &self.sink,
             "label": { "$in": labels },

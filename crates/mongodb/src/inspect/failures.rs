@@ -6,7 +6,7 @@ use toa_outbox_core::{
     model::{route::RouteId, row::Date, transition::PARKED},
     store::{
         backlog::RowFilter,
-        inspect::{FailureStats, MAX_LABELS, cause, group_by_cause},
+        inspect::{FailureStats, MAX_LISTED_NAMES, cause, group_by_cause},
         state::parse_error,
     },
 };
@@ -68,8 +68,8 @@ fn pipeline(field: &str, max_rows: u64) -> Vec<Document> {
             "row": { "$first": "$_id" },
         } },
         doc! { "$set": {
-            "labels": { "$slice": ["$labels", MAX_LABELS as i64] },
-            "hasMoreLabels": { "$gt": [{ "$size": "$labels" }, MAX_LABELS as i64] },
+            "labels": { "$slice": ["$labels", MAX_LISTED_NAMES as i64] },
+            "hasMoreLabels": { "$gt": [{ "$size": "$labels" }, MAX_LISTED_NAMES as i64] },
         } },
     ]
 }
@@ -87,7 +87,7 @@ fn read_group(group: &RawDocument, is_dead: bool) -> Option<FailureStats> {
         let route = RouteId::new(sink, entry.get_str("label").ok()?);
         let name = entry.get_str("name").ok();
         // For a named event, show its name instead of the pattern that selected it.
-        Some(route.for_event(name).label.to_string())
+        Some(route.for_event(name).matcher.to_string())
     });
     // `PARKED` is no real time. It marks a delivery that waits for an earlier row of its key.
     let next_attempt = codec::get_i64(group, "next").filter(|&at| at != PARKED);
@@ -101,8 +101,8 @@ fn read_group(group: &RawDocument, is_dead: bool) -> Option<FailureStats> {
         is_dead,
         deliveries: codec::get_i64(group, "deliveries")?.unsigned_abs(),
         was_attempted: codec::get_i64(group, "attempts").is_some_and(|attempts| attempts > 0),
-        labels: labels.collect(),
-        has_more_labels: group.get_bool("hasMoreLabels").ok()?,
+        event_names: labels.collect(),
+        has_more_names: group.get_bool("hasMoreLabels").ok()?,
         since: get_date("first"),
         last: get_date("last"),
         next_attempt: next_attempt.map(Date),

@@ -45,7 +45,7 @@ impl Conditions<'_> {
         if self.reason.is_some() {
             return None;
         }
-        if self.sink.is_none() && self.labels.is_empty() {
+        if self.sink.is_none() && self.event_names.is_empty() {
             return Some(doc! {});
         }
 
@@ -61,13 +61,18 @@ impl Conditions<'_> {
         if self.sink.as_ref().is_some_and(|sink| **sink != *route.sink) {
             return None;
         }
-        if self.labels.is_empty() || self.labels.iter().any(|label| **label == *route.label) {
+        if self.event_names.is_empty()
+            || self
+                .event_names
+                .iter()
+                .any(|label| **label == *route.matcher)
+        {
             return Some(is_carried_by(route));
         }
 
         // The labels may be names of events that the route's pattern selects.
         let names: Vec<_> = self
-            .labels
+            .event_names
             .iter()
             .filter(|name| matches_name(route, name))
             .collect();
@@ -79,20 +84,20 @@ impl Conditions<'_> {
         if let Some(sink) = &self.sink {
             entry.insert("sink", sink);
         }
-        if entry.is_empty() && self.labels.is_empty() {
+        if entry.is_empty() && self.event_names.is_empty() {
             return entry;
         }
-        if self.labels.is_empty() {
+        if self.event_names.is_empty() {
             return doc! { list: { "$elemMatch": entry } };
         }
 
         // A named event is listed under a pattern, so its name is compared instead.
         let mut named = entry.clone();
         named.insert("label", doc! { "$regex": format!(r"^\Q{NAMED_PREFIX}") });
-        entry.insert("label", doc! { "$in": &self.labels });
+        entry.insert("label", doc! { "$in": &self.event_names });
         doc! { "$or": [
             { list: { "$elemMatch": entry } },
-            { "event.name": { "$in": &self.labels }, list: { "$elemMatch": named } },
+            { "event.name": { "$in": &self.event_names }, list: { "$elemMatch": named } },
         ] }
     }
 
@@ -326,7 +331,7 @@ fn is_carried_by(route: &RouteId) -> Document {
     }
 
     let pattern = route
-        .label
+        .matcher
         .split_once(':')
         .map_or("*", |(_, pattern)| pattern);
     let regex = format!(r"^\Q{}\E$", pattern.replace('*', r"\E.*\Q"));

@@ -932,7 +932,7 @@ pub(crate) fn has_entry(route: &RouteId) -> Document {
 
 /// Returns the query condition that a list has an entry for `route` that meets `conditions`.
 fn has_entry_with(route: &RouteId, conditions: Document) -> Document {
-    let mut entry = doc! { "sink": &*route.sink, "label": &*route.label };
+    let mut entry = doc! { "sink": &*route.sink, "label": &*route.matcher };
     entry.extend(conditions);
     doc! { "$elemMatch": entry }
 }
@@ -951,7 +951,7 @@ fn is_named() -> Document {
 
 /// Returns an expression for the entry of `route` with `fields`.
 fn route_entry(route: &RouteId, fields: Document) -> Document {
-    let mut entry = doc! { "sink": literal(&route.sink), "label": literal(&route.label) };
+    let mut entry = doc! { "sink": literal(&route.sink), "label": literal(&route.matcher) };
     entry.extend(fields);
     entry
 }
@@ -1042,7 +1042,7 @@ fn entry_key() -> Bson {
 }
 
 fn route_key(route: &RouteId) -> Bson {
-    doc! { "$literal": [&*route.sink, &*route.label] }.into()
+    doc! { "$literal": [&*route.sink, &*route.matcher] }.into()
 }
 
 /// Prevents a leading `$` from being parsed as a field path.

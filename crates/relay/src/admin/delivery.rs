@@ -92,7 +92,7 @@ impl Delivery {
 
     /// Returns the event's name, or the label of an entity change.
     pub fn event(&self) -> &str {
-        &self.route.label
+        &self.route.matcher
     }
 
     /// Returns how far the delivery has come.

@@ -215,7 +215,7 @@ fn describe_row(
 
             // Display the event's name, and keep the pattern that it replaces in `route_label`.
             delivery.route = summary.display_route(&route);
-            delivery.route_label = (delivery.route != route).then(|| route.label.to_string());
+            delivery.route_label = (delivery.route != route).then(|| route.matcher.to_string());
             // Several patterns of a sink may match the event. This merges them into one delivery.
             add_delivery(&mut deliveries, (delivery, rendered));
         }

@@ -59,7 +59,7 @@ impl Filter {
     /// The name has no component prefix, and an unknown one matches nothing. It is not a pattern,
     /// but `*` selects the named events of a sink that takes all of them.
     pub fn event(mut self, name: impl Into<String>) -> Self {
-        self.query.labels.push(name.into());
+        self.query.event_names.push(name.into());
         self
     }
 

@@ -78,7 +78,7 @@ impl RenderedMessage {
 pub(super) fn render(outbox: &OutboxHandle, row: &Arc<Row>, id: &RouteId) -> Rendered {
     let routes = &outbox.routes.list;
     let exact = routes.iter().find(|route| route.id == *id);
-    let by_label = || routes.iter().find(|route| route.id.label == id.label);
+    let by_label = || routes.iter().find(|route| route.id.matcher == id.matcher);
     let by_name = || {
         let name = row.event.name().filter(|name| matches_name(id, name))?;
         routes

@@ -399,13 +399,13 @@ fn unused_routes(
     // catch-all route for named events is unused only if the sample has nothing but changes.
     let defaults = Label::defaults();
     let is_custom = |route: &&RouteId| {
-        is_change(route) && defaults.iter().all(|label| label.name() != &*route.label)
+        is_change(route) && defaults.iter().all(|label| label.name() != &*route.matcher)
     };
     let has_changes = kinds.contains(&EventKind::Change) || routes.iter().any(is_custom);
     routes.retain(|route| match route.kind() {
         EventKind::Change => !has_changes,
         // `NAMED_PREFIX` alone is the label of the catch-all route.
-        EventKind::Named => *route.label == *NAMED_PREFIX && kinds == [EventKind::Change],
+        EventKind::Named => *route.matcher == *NAMED_PREFIX && kinds == [EventKind::Change],
     });
     routes.into_iter().cloned().collect()
 }

@@ -462,7 +462,7 @@ impl OutboxProbe {
         let rows = counted(count, "row is", "rows are");
         let discard = CliCommand::new("discard --state backlog")
             .option("--sink", &route.sink)
-            .option("--event", &route.label)
+            .option("--event", &route.matcher)
             .option("--outbox", self.name.selector());
         error(
             IssueKind::UnknownSink,

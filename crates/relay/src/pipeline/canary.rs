@@ -42,7 +42,7 @@ impl<'a> Canary<'a> {
         let message = CanaryMessage {
             outbox: outbox.table().to_owned(),
             row: row.to_string(),
-            label: label.to_owned(),
+            event_name: label.to_owned(),
         };
         let registry = outbox.registry();
         let is_claimed = registry.claim_canary(driver.name(), &id, &message).await?;

@@ -257,7 +257,7 @@ impl OutboxState {
         routes
             .iter()
             .filter_map(|index| self.routes.list.get(index))
-            .map(|route| &*route.id.label)
+            .map(|route| &*route.id.matcher)
             .collect()
     }
 

@@ -83,7 +83,7 @@ impl Handover {
         let events: BTreeSet<_> = others
             .iter()
             .filter(|other| !own.iter().any(|route| covers(route, other)))
-            .map(|route| events_of(&route.label))
+            .map(|route| events_of(&route.matcher))
             .collect();
 
         if !own.is_empty() && !events.is_empty() {

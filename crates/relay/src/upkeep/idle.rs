@@ -36,7 +36,7 @@ pub(crate) async fn run(outbox: Arc<OutboxState>, outboxes: Outboxes) {
 
         let sweep_at = next_tick(Instant::now(), outbox.interval() * SWEEP_INTERVALS);
         if timer.idle_if(is_empty(&outbox, sweep_at)).await {
-            tracing::debug!(outbox = outbox.name(), "outbox is resting");
+            tracing::debug!(outbox = outbox.name(), "outbox is idle");
             tokio::select! {
                 () = outbox.wait_awake() => {}
                 _ = timeout_at(sweep_at, wait_for_work(&outbox, sweep_at)) => outbox.wake_pumps(),

@@ -168,7 +168,7 @@ impl Prober {
         let waiting = Waiting {
             sink: self.sink.name(),
             partition: &partition.name,
-            label: None,
+            matcher: None,
         };
 
         let driver = self.sink.driver();

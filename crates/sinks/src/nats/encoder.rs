@@ -131,7 +131,7 @@ mod tests {
             |it| it.address.destination = "other".into(),
             |it| it.address.routing_key = Some("other".into()),
             |it| Arc::make_mut(&mut it.row).stamp = Some(Stamp(7)),
-            |it| Arc::make_mut(&mut it.message_type).label = "other".into(),
+            |it| Arc::make_mut(&mut it.message_type).event_name = "other".into(),
             |it| Arc::make_mut(&mut it.message_type).component = "tea.cups".into(),
         ];
         assert_eq!(HashSet::from(changes.map(id)).len(), changes.len());

@@ -386,7 +386,7 @@ impl Feed<'_> {
             .filter(|route| route.kind() == EventKind::Named)
         {
             let sink = params.bind(&*route.sink);
-            let label = params.bind(&*route.label);
+            let label = params.bind(&*route.matcher);
             // `TRUE` adds no condition on the row. `UNSCHEDULED` sorts before every real time.
             let queued = table
                 .scan_outstanding("TRUE")
@@ -426,7 +426,7 @@ impl Feed<'_> {
             // real time, so `=` and `<=` below select the same entries.
             let remote = (self.options.remote_routes)()
                 .into_iter()
-                .map(|route| table.scan_route(&route.sink, &route.label))
+                .map(|route| table.scan_route(&route.sink, &route.matcher))
                 .map(|scan| match &few_rows {
                     Some(rows) => scan.and_time("=", UNSCHEDULED).and(rows),
                     None => scan.and_time("<=", UNSCHEDULED),

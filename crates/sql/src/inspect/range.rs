@@ -331,12 +331,12 @@ impl Range<'_> {
         }
 
         let is_name = |label: &String| is_bindable(label) && !label.starts_with(NAMED_PREFIX);
-        if !filter.labels.is_empty() && filter.labels.iter().all(is_name) {
+        if !filter.event_names.is_empty() && filter.event_names.iter().all(is_name) {
             // The name as it is listed, or else any stored label that is not a pattern.
             conditions.push(format!(
                 "(substr(name, 1, 129) IN ({}) \
                  OR replace(delivery, '\"label\":\"{NAMED_PREFIX}', '') LIKE '%\"label\"%')",
-                scan.params.bind_all(&filter.labels)
+                scan.params.bind_all(&filter.event_names)
             ));
         }
 

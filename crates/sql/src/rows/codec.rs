@@ -499,7 +499,7 @@ fn keep_unknown(delivery: &mut Document, known: &Document, list: &str, stored: &
 fn encode_delivery(row: &RowState) -> Document {
     // Builds one entry of a list. `replays` counts how often the delivery was reopened.
     let entry = |route: &RouteId, replays: u32, fields: Document| {
-        let mut entry = doc! { "sink": &*route.sink, "label": &*route.label };
+        let mut entry = doc! { "sink": &*route.sink, "label": &*route.matcher };
         if replays > 0 {
             entry.insert("replays", replays);
         }

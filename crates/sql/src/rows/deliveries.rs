@@ -74,7 +74,7 @@ impl<'a> Entry<'a> {
     fn derive(record: &'a Record, row: &'a RowState) -> Vec<Self> {
         let unfinished = |route: &'a RouteId, attempt: Attempt, error: Option<&'a Reason>| Self {
             sink: &route.sink,
-            label: &route.label,
+            label: &route.matcher,
             dead_at: row
                 .dead
                 .iter()
@@ -130,7 +130,7 @@ impl<'a> Entry<'a> {
             {
                 entries.push(Self {
                     sink: &skip.route.sink,
-                    label: &skip.route.label,
+                    label: &skip.route.matcher,
                     unroutable: Some(text::encode_key(partition)),
                     ..Self::default()
                 });

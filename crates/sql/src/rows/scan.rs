@@ -357,13 +357,13 @@ impl Table {
                 let is_due = format!("coalesce(not_before, 0) <= {}", self.dialect().now());
                 self.scan_state(New).and(is_due)
             }
-            RowClass::OutstandingOn(route) => self.scan_route(&route.sink, &route.label),
+            RowClass::OutstandingOn(route) => self.scan_route(&route.sink, &route.matcher),
             RowClass::DeadBefore(sink, before) => {
                 self.scan_dead(Some(sink)).and_time("<", before.0)
             }
             RowClass::Waiting(selected) => {
                 let scan = self.scan_dropped(selected.sink, selected.partition);
-                match selected.label {
+                match selected.matcher {
                     Some(label) => scan.and_equals("label", label),
                     None => scan,
                 }

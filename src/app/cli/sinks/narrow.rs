@@ -95,7 +95,7 @@ pub(super) async fn run(args: &NarrowArgs, options: &Options) -> CliResult {
             .kept
             .iter()
             .filter(|route| snapshot.has_entities || route.kind() == EventKind::Named)
-            .map(|route| events_of(&route.label))
+            .map(|route| events_of(&route.matcher))
             .collect();
         let change = format!("narrowed to [{}]", Vec::from_iter(events).join(", "));
         output.print(removal, removal.describe(&change, "kept"))?;

@@ -144,7 +144,7 @@ fn row_does_not_finish_while_a_message_waits() {
     let waiting = |partition| super::Waiting {
         sink: "hook",
         partition,
-        label: None,
+        matcher: None,
     };
     let apply = |transition: Transition<'_>| transition.apply(&row, Date(2000));
     assert_eq!(apply(Transition::Resume(waiting("coffee"))), None);

@@ -8,7 +8,7 @@ use super::cause;
 use crate::model::{failure::Fault, row::Date};
 
 /// The maximum number of labels listed per group. Writers can use any number of event names.
-pub const MAX_LABELS: usize = 50;
+pub const MAX_LISTED_NAMES: usize = 50;
 
 /// The failed deliveries to one sink that have the same cause.
 #[derive(Clone, Debug, Serialize)]
@@ -27,12 +27,11 @@ pub struct FailureStats {
     /// `false` if the deliveries were only throttled or held up, which uses no attempt.
     #[serde(skip)]
     pub was_attempted: bool,
-    /// Labels and event names.
     #[serde(rename = "events")]
-    pub labels: BTreeSet<String>,
-    /// Whether there are more than the [`MAX_LABELS`] that are listed.
+    pub event_names: BTreeSet<String>,
+    /// Whether there are more than the [`MAX_LISTED_NAMES`] that are listed.
     #[serde(rename = "eventsMore")]
-    pub has_more_labels: bool,
+    pub has_more_names: bool,
     /// The time of the earliest dead letter, or the start of the sink's outage.
     pub since: Option<Date>,
     pub last: Option<Date>,
@@ -52,15 +51,16 @@ impl FailureStats {
         self.deliveries += other.deliveries;
         self.was_attempted |= other.was_attempted;
 
-        let room = MAX_LABELS.saturating_sub(self.labels.len());
+        let room = MAX_LISTED_NAMES.saturating_sub(self.event_names.len());
         let added: Vec<_> = other
-            .labels
-            .difference(&self.labels)
+            .event_names
+            .difference(&self.event_names)
             .take(room)
             .cloned()
             .collect();
-        self.labels.extend(added);
-        self.has_more_labels |= other.has_more_labels || !other.labels.is_subset(&self.labels);
+        self.event_names.extend(added);
+        self.has_more_names |=
+            other.has_more_names || !other.event_names.is_subset(&self.event_names);
 
         self.since = self.since.into_iter().chain(other.since).min();
         self.last = self.last.max(other.last);

@@ -63,7 +63,7 @@ pub struct RowQuery {
     /// Only deliveries to this sink.
     pub sink: Option<String>,
     /// Only deliveries of events with this name or entity label; can be repeated.
-    pub labels: Vec<String>,
+    pub event_names: Vec<String>,
     /// Only deliveries with exactly this last error or skip reason, or with this cause from
     /// `status`.
     pub reason: Option<String>,
@@ -166,7 +166,7 @@ impl RowMatch {
         // Without any route, the sinks that had the row were removed.
         self.has_sink = routes.is_empty() || routes.iter().any(|known| self.had_route(known));
         self.state = self.derive_state(routes, filter);
-        if filter.sink.is_some() || !filter.labels.is_empty() {
+        if filter.sink.is_some() || !filter.event_names.is_empty() {
             self.ended_at = self.derive_end(routes, filter);
         }
         self
@@ -332,7 +332,7 @@ impl RowQuery {
 
     /// Returns `true` if the filter selects by sink, label or reason.
     pub fn restricts_routes(&self) -> bool {
-        self.sink.is_some() || !self.labels.is_empty() || self.reason.is_some()
+        self.sink.is_some() || !self.event_names.is_empty() || self.reason.is_some()
     }
 
     /// Returns the row, [with its routes](RowMatch::with_routes), if the filter selects it.
@@ -461,10 +461,10 @@ impl RowQuery {
             .name
             .as_ref()
             .filter(|_| route.kind() == EventKind::Named);
-        let is_match = |label: &String| **label == *route.label || Some(label) == name;
+        let is_match = |label: &String| **label == *route.matcher || Some(label) == name;
 
         self.sink.as_ref().is_none_or(|sink| **sink == *route.sink)
-            && (self.labels.is_empty() || self.labels.iter().any(is_match))
+            && (self.event_names.is_empty() || self.event_names.iter().any(is_match))
     }
 
     /// Returns `true` if the sink, labels and reason select a delivery on `route` with `error`.

@@ -82,7 +82,7 @@ impl Generator {
     fn entries(&mut self, probability: f64, fields: fn(&mut Self) -> Document) -> Vec<Document> {
         let routes = self.routes(probability).into_iter();
         let entry = |route: RouteId| {
-            let mut entry = doc! { "sink": &*route.sink, "label": &*route.label };
+            let mut entry = doc! { "sink": &*route.sink, "label": &*route.matcher };
             if self.chance(0.4) {
                 entry.insert("replays", self.rng.random_range(0..3_i64));
             }
@@ -361,7 +361,7 @@ async fn transitions_match_their_definition() {
             let waiting = Waiting {
                 sink: &route.sink,
                 partition: random.pick(&["503", "$error"]),
-                label: random.chance(0.3).then_some(&*route.label),
+                matcher: random.chance(0.3).then_some(&*route.matcher),
             };
             let variants: [Transition<'_>; VARIANTS] = [
                 Transition::Publish { registry },

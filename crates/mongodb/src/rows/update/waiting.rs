@@ -23,7 +23,7 @@ pub(super) fn has_entry(selected: Waiting<'_>) -> Document {
         "partition": selected.partition,
         "reason": SkipCause::Unroutable.as_str(),
     };
-    if let Some(label) = selected.label {
+    if let Some(label) = selected.matcher {
         entry.insert("label", label);
     }
     is_indexed(entry)
@@ -87,7 +87,7 @@ fn selects(selected: Waiting<'_>) -> Document {
         matches_sink(selected.sink),
         doc! { "$eq": ["$$this.partition", literal(selected.partition)] },
     ];
-    if let Some(label) = selected.label {
+    if let Some(label) = selected.matcher {
         conditions.push(doc! { "$eq": ["$$this.label", literal(label)] });
     }
     doc! { "$and": conditions }

@@ -106,7 +106,7 @@ mod route_id {
     use toa_outbox_core::model::route::RouteId;
 
     pub(super) fn serialize<S: Serializer>(route: &RouteId, output: S) -> Result<S::Ok, S::Error> {
-        (&*route.sink, &*route.label).serialize(output)
+        (&*route.sink, &*route.matcher).serialize(output)
     }
 
     pub(super) fn deserialize<'de, D: Deserializer<'de>>(input: D) -> Result<RouteId, D::Error> {

@@ -146,7 +146,7 @@ pub(super) fn select_steps(
 
 /// Returns `true` if the filter selects deliveries, rather than only rows.
 fn is_explicit(filter: &RowQuery) -> bool {
-    filter.state.is_some() || filter.sink.is_some() || !filter.labels.is_empty()
+    filter.state.is_some() || filter.sink.is_some() || !filter.event_names.is_empty()
 }
 
 /// Returns the routes that the row lists, and the registered ones that carry its event.

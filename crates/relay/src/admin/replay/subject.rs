@@ -59,7 +59,7 @@ pub fn describe_selection(
 ) -> String {
     let filter = filter.clone().with_action_state();
     let [_, deliveries] = deliveries_name(filter.state.unwrap_or(StateFilter::All));
-    let events = (!filter.labels.is_empty()).then(|| filter.labels.join(" or "));
+    let events = (!filter.event_names.is_empty()).then(|| filter.event_names.join(" or "));
     let scope = [
         Some(format!("the {deliveries}")),
         describe_rows(&filter),
@@ -128,7 +128,7 @@ mod tests {
     fn every_condition_is_put_in_words() {
         let filter = RowQuery {
             sink: Some("billing".into()),
-            labels: vec!["placed".into(), "paid".into()],
+            event_names: vec!["placed".into(), "paid".into()],
             until: Some(Date(0)),
             reason: Some("HTTP 422".into()),
             condition: Some(doc! { "event.payload.order": { "$in": value_candidates("42") } }),

@@ -114,7 +114,7 @@ impl Trial<'_> {
         let rows = store.summaries(&ids).await?;
         let row = rows.iter().find(|row| row.id == message.row);
 
-        let canary = RouteId::new(self.name, &message.label);
+        let canary = RouteId::new(self.name, &message.event_name);
         let fate = row.map_or("was deleted", |row| {
             let is_canary = |route| row.display_route(route) == canary;
             let skipped = row.skipped.iter().find(|entry| is_canary(&entry.route));

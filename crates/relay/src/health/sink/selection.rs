@@ -62,14 +62,14 @@ impl Unselected {
         let rows = sample(store, outbox).await?;
         let mut selects_others = sink
             .route_ids()
-            .any(|route| is_consumed(events_of(&route.label)));
+            .any(|route| is_consumed(events_of(&route.matcher)));
         let mut missed = BTreeSet::new();
         let mut recent_rows = 0;
         for row in &rows {
             let routes = sink.route_ids().chain(&sink.former_patterns);
             let selected: Vec<_> = routes
                 .filter(|route| was_selected(row, route))
-                .map(|route| events_of(&route.label))
+                .map(|route| events_of(&route.matcher))
                 .collect();
 
             selects_others |= !selected.is_empty();
@@ -110,7 +110,7 @@ fn listed_names(sink: &SinkRecord) -> BTreeSet<String> {
     let events = |kind| -> BTreeSet<_> {
         sink.route_ids()
             .filter(|route| route.kind() == kind)
-            .map(|route| events_of(&route.label).to_owned())
+            .map(|route| events_of(&route.matcher).to_owned())
             .collect()
     };
 

@@ -371,9 +371,9 @@ impl<'a> Coverage<'a> {
             // wider pattern is served, that has replaced the route, which goes in neither list.
             let is_replaced = is_covered && members.is_empty();
             if !is_covered && !awaits_first_row {
-                coverage.orphaned.push(route.label.to_string());
+                coverage.orphaned.push(route.matcher.to_string());
             } else if !is_replaced {
-                coverage.served.push(route.label.to_string());
+                coverage.served.push(route.matcher.to_string());
             }
             coverage.members.extend(members);
         }
@@ -433,7 +433,7 @@ impl SinkStatus {
         retain_used(&mut routes, &counts.unused);
         let events = routes
             .iter()
-            .map(|route| events_of(&route.label).into())
+            .map(|route| events_of(&route.matcher).into())
             .collect();
 
         Self {

@@ -306,7 +306,7 @@ impl SinkHandle {
         let worker = &*self.worker;
         let route = self.all_routes.list.get(route);
         let label = name
-            .or(route.map(|route| &*route.id.label))
+            .or(route.map(|route| &*route.id.matcher))
             .unwrap_or_default();
         let sink = &*worker.name;
         let row = Escaped(row);

@@ -98,7 +98,7 @@ impl Registry {
 
             canary.outbox = Some(message.outbox.clone());
             canary.row = Nullable::Value(message.row.clone());
-            canary.label = Some(message.label.clone());
+            canary.label = Some(message.event_name.clone());
             true
         })
         .await

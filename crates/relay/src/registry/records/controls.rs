@@ -132,7 +132,7 @@ impl StoredCanary {
         let message = CanaryMessage {
             outbox: self.outbox.clone().unwrap_or_default(),
             row: row.clone(),
-            label: self.label.clone().unwrap_or_default(),
+            event_name: self.label.clone().unwrap_or_default(),
         };
 
         if let Some(error) = self.error.clone() {

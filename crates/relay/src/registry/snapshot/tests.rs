@@ -36,7 +36,9 @@ fn discovered(pattern: &str, registered: i64) -> Document {
 fn labels(documents: &[Document], outbox: &str) -> Vec<String> {
     let registered = snapshot(documents).registered_routes(outbox, &Routes::default());
     let routes = registered.routes.iter();
-    routes.map(|entry| entry.route.label.to_string()).collect()
+    routes
+        .map(|entry| entry.route.matcher.to_string())
+        .collect()
 }
 
 #[test]

@@ -164,7 +164,7 @@ impl CommitOrderDelivery {
             item.results.push((route, first, Outcome::Delivered));
         }
         for (route, error) in rendered.failed {
-            let label = &*self.routes().list[route].id.label;
+            let label = &*self.routes().list[route].id.matcher;
             let reason = format!("label {}: {error}", item.event_name().unwrap_or(label));
             let reason = Reason::unbuildable(reason);
             if dead_letters {

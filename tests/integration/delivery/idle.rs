@@ -1,4 +1,4 @@
-//! An outbox that rests among many others still notices every kind of work.
+//! An outbox that is idle among many others still notices every kind of work.
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
@@ -13,7 +13,7 @@ use test_support::{
 
 use super::{Transaction, row_with_id, scheduled::schedule};
 
-/// The fewest outboxes that rest.
+/// The fewest outboxes that can be idle.
 const OUTBOXES: usize = 10;
 
 /// Puts the first sweep beyond [`TIMEOUT`], so that it cannot hide a missed wakeup.
@@ -22,7 +22,7 @@ const INTERVAL: &str = "2s";
 /// Adds a sink, and returns outboxes that each have a row, for discovery.
 async fn create(fixture: &mut Fixture, interval: &str) -> [Fixture; OUTBOXES] {
     fixture.add_sink("hook", "");
-    let log_level = "info,toa_outbox_relay::upkeep::rest=debug";
+    let log_level = "info,toa_outbox_relay::upkeep::idle=debug";
     *fixture = fixture
         .clone()
         .with("INTERVAL", interval)
@@ -43,16 +43,16 @@ async fn wait_resting(sidecar: &Sidecar, outbox: &Fixture) {
 
 async fn wait_logged_resting(sidecar: &Sidecar, outbox: &Fixture) {
     let name = outbox.outbox.trim_end_matches("_outbox");
-    eventually(TIMEOUT, &format!("{name} rests"), async || {
+    eventually(TIMEOUT, &format!("{name} is idle"), async || {
         let logs = sidecar.logs("outbox is ");
         let latest = logs.iter().rfind(|line| line.contains(name));
-        latest.is_some_and(|line| line.contains("resting"))
+        latest.is_some_and(|line| line.contains("idle"))
     })
     .await;
 }
 
 #[store_test(mongodb, sql, pgbouncer, main_stores)]
-async fn resting_outbox_notices_work() {
+async fn idle_outbox_notices_work() {
     let mut fixture = Fixture::empty().await;
     let outboxes = create(&mut fixture, INTERVAL).await;
     let [new, late, scheduled, replayed, retried, paused, ..] = &outboxes;
@@ -111,7 +111,7 @@ async fn resting_outbox_notices_work() {
 }
 
 #[store_test(mongodb, postgres, mysql, main_stores)]
-async fn resting_outbox_is_taken_over() {
+async fn idle_outbox_is_taken_over() {
     let mut fixture = Fixture::empty().await.with_short_lease();
     let [outbox, ..] = &create(&mut fixture, INTERVAL).await;
     let survivor = fixture.start();
