@@ -36,12 +36,12 @@ async fn create(fixture: &mut Fixture, interval: &str) -> [Fixture; OUTBOXES] {
     outboxes
 }
 
-async fn wait_resting(sidecar: &Sidecar, outbox: &Fixture) {
+async fn wait_idle(sidecar: &Sidecar, outbox: &Fixture) {
     outbox.wait_published().await;
-    wait_logged_resting(sidecar, outbox).await;
+    wait_logged_idle(sidecar, outbox).await;
 }
 
-async fn wait_logged_resting(sidecar: &Sidecar, outbox: &Fixture) {
+async fn wait_logged_idle(sidecar: &Sidecar, outbox: &Fixture) {
     let name = outbox.outbox.trim_end_matches("_outbox");
     eventually(TIMEOUT, &format!("{name} is idle"), async || {
         let logs = sidecar.logs("outbox is ");
@@ -66,7 +66,7 @@ async fn idle_outbox_notices_work() {
     }
     let sidecar = fixture.start();
     for outbox in &outboxes {
-        wait_resting(&sidecar, outbox).await;
+        wait_idle(&sidecar, outbox).await;
     }
 
     let has_failed = AtomicBool::new(false);
@@ -85,7 +85,7 @@ async fn idle_outbox_notices_work() {
         let mut transaction = Transaction::begin(late).await;
         transaction.insert("late").await;
         late.insert(row_with_id("early")).await;
-        wait_resting(&sidecar, late).await;
+        wait_idle(&sidecar, late).await;
         transaction.commit().await;
         fixture.wait_received("hook", &["late"]).await;
     }
@@ -120,7 +120,7 @@ async fn idle_outbox_is_taken_over() {
         sidecar
             .wait_page("/metrics", 200, "sink=\"hook\"} 64")
             .await;
-        wait_resting(sidecar, outbox).await;
+        wait_idle(sidecar, outbox).await;
     }
 
     victim.kill();
@@ -136,7 +136,7 @@ async fn broken_change_stream_ends_rest() {
     let [outbox, ..] = &create(&mut fixture, INTERVAL).await;
     fixture.url += "&appName=follower";
     let sidecar = fixture.start();
-    wait_resting(&sidecar, outbox).await;
+    wait_idle(&sidecar, outbox).await;
 
     let data = doc! { "failCommands": ["getMore"], "errorCode": 286, "appName": "follower" };
     mongo
@@ -157,11 +157,11 @@ async fn sweep_finds_what_nothing_announced() {
     let [edited, scheduled, expiring, ..] = &create(&mut fixture, "100ms").await;
     let sidecar = fixture.start();
     for outbox in [edited, scheduled, expiring] {
-        wait_resting(&sidecar, outbox).await;
+        wait_idle(&sidecar, outbox).await;
     }
 
     schedule(scheduled, "scheduled", now_millis() + 8000).await;
-    wait_logged_resting(&sidecar, scheduled).await;
+    wait_logged_idle(&sidecar, scheduled).await;
     edited.replay(&edited.outbox, "hook/*").await;
     let long_ago = state::published_fields(DateTime::from_millis(1000));
     expiring
