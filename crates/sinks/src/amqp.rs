@@ -9,7 +9,7 @@
 //! consumer, whose own declaration could then conflict with it.
 //!
 //! lapin's automatic recovery is not used. When a connection ends, its unconfirmed messages count
-//! as undelivered and a new [`Session`](session::Session) starts.
+//! as undelivered and a new [`Session`] starts.
 
 mod addressing;
 #[cfg(feature = "config")]
@@ -118,7 +118,7 @@ impl Amqp {
     pub fn start(settings: &Settings) -> Result<Self> {
         settings.validate("builder")?;
 
-        let metrics = Arc::new(ConnectionMetrics::new());
+        let metrics = Arc::new(ConnectionMetrics::register());
         let gauges = metrics.clone();
         let adjust_gauges = move |open, blocked| gauges.adjust(open, blocked);
         let shared = Arc::new(Shared {

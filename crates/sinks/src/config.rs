@@ -102,7 +102,6 @@ pub struct Check<'a> {
     /// The distinct destinations that do not depend on the name or the content of an event.
     pub destinations: Vec<String>,
     /// What the other destinations start with.
-    #[cfg_attr(not(feature = "broker"), expect(dead_code))]
     pub prefixes: Vec<String>,
     /// The destinations that have had a consumer.
     pub consumed: &'a BTreeSet<String>,

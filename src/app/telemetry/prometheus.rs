@@ -73,7 +73,7 @@ mod tests {
             set_members("amqp", 2);
             set_failed_outboxes(1);
 
-            let connection = ConnectionMetrics::new();
+            let connection = ConnectionMetrics::register();
             connection.adjust(1, 1);
             connection.adjust(0, -1);
             connection

@@ -17,8 +17,9 @@ impl Outbox {
     ///
     /// # Errors
     ///
-    /// Abort the transaction after [`Error::Store`]. Returns [`Error::Unsupported`] if `session`
-    /// has no open transaction, and on a standalone server, which stores no rows.
+    /// Abort the transaction after [`Error::Store`](crate::Error::Store). Returns
+    /// [`Error::Unsupported`](crate::Error::Unsupported) if `session` has no open transaction, and
+    /// on a standalone server, which stores no rows.
     pub async fn cancel(&self, session: &mut ClientSession, id: &RowId) -> Result<Cancellation> {
         let inner = &self.inner;
         let store = &self.inner.store;

@@ -303,7 +303,7 @@ pub(crate) fn transient_label(error: &(dyn StdError + 'static)) -> Option<bool> 
     if let Some(error) = error.downcast_ref::<Error>() {
         return Some(match error {
             Error::Aborted(reason) => transient_label(reason.as_ref()).unwrap_or(false),
-            _ => is_transient(&error),
+            _ => is_transient(error),
         });
     }
     match as_driver_error(error) {

@@ -2,7 +2,7 @@
 //!
 //! A delivered route has no entry, but neither has any route of a row that another pump or a person
 //! has finished. Only `routed` and `reopened`, which nobody else writes, show that a relay took the
-//! route on. The [state](super::state) module describes the fields.
+//! route on. The [`state`] module describes the fields.
 
 use bson::RawDocument;
 

@@ -106,8 +106,7 @@ pub trait RowBatch: Send + Sync {
     /// once.
     fn rows(&mut self) -> Box<dyn Iterator<Item = Fetched> + Send + '_>;
 
-    /// Returns the number of rows.
-    fn len(&self) -> usize;
+    fn row_count(&self) -> usize;
 
     /// Returns the size of the buffer in bytes.
     fn size(&self) -> usize;

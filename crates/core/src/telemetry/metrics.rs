@@ -234,7 +234,7 @@ pub struct ConnectionMetrics {
 }
 
 impl ConnectionMetrics {
-    pub fn new() -> Self {
+    pub fn register() -> Self {
         Self {
             connected: gauge!(CONNECTED),
             blocked: gauge!(BLOCKED),

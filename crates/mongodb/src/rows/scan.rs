@@ -210,7 +210,7 @@ impl RowBatch for Batch {
         Box::new(documents(&self.raw).map(|raw| self.store.decode(raw)))
     }
 
-    fn len(&self) -> usize {
+    fn row_count(&self) -> usize {
         self.len
     }
 

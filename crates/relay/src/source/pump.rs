@@ -85,9 +85,9 @@ impl ReadSize {
     /// Fits the next read to the rows of a full batch. Returns `true` if that at least doubles it.
     fn adapt(&mut self, batch: &dyn RowBatch) -> bool {
         let previous = self.limit.rows;
-        if batch.len() >= previous as usize || batch.size() > self.limit.bytes {
+        if batch.row_count() >= previous as usize || batch.size() > self.limit.bytes {
             // Leave room for rows that are somewhat larger.
-            let fitting = self.limit.bytes * 7 / 8 * batch.len() / batch.size().max(1);
+            let fitting = self.limit.bytes * 7 / 8 * batch.row_count() / batch.size().max(1);
             let fitting = u32::try_from(fitting).unwrap_or(u32::MAX);
             self.limit.rows = fitting.max(MIN_READ_ROWS).min(self.max_rows);
         }

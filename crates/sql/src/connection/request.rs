@@ -21,7 +21,7 @@ pub(crate) async fn retry_conflicts<T, F: Future<Output = Result<T>>>(
 ) -> Result<T> {
     request
         .retry(retry_delays().take(MAX_RETRIES))
-        .when(|error| SqlFailure::Conflict.caused(&error))
+        .when(|error| SqlFailure::Conflict.caused(error))
         .await
 }
 

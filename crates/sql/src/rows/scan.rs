@@ -639,7 +639,7 @@ impl RowBatch for Batch {
         )
     }
 
-    fn len(&self) -> usize {
+    fn row_count(&self) -> usize {
         self.records.len()
     }
 
