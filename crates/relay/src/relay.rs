@@ -18,15 +18,12 @@
 //! Shutdown stops the sources, drains the workers and flushes the completers. Only then does it
 //! release the lanes, so no other instance sends a row that is still in flight here.
 //!
-//! # Terms
+//! The *commit hook* exists only in an embedded relay, whose service hands it each new row. Each
+//! sink's group divides the lanes among its members, and rebalances them when one joins or leaves.
+//! A sink with a cursor gets its rows from an ordered stream of its own.
 //!
-//! - The *registry* is the stored list of sinks and their *routes*, the events that each one gets.
-//! - An `Embedded` relay runs in the service that writes the outbox, where the *commit hook* hands
-//!   it each new row. A `Discovering` one is a sidecar that finds its outboxes by itself.
-//! - Each sink has a *lease group*, the instances that run it, which share out the lanes. A
-//!   *rebalance* moves lanes between them when one joins or leaves.
-//! - A sink *with a cursor* gets its rows in commit order, from an ordered stream of its own.
-//! - An *operation* tracks the errors of a recurring database request for the health report.
+//! See the [glossary](toa_outbox_core::glossary) for *registry*, *route*, *group*, *cursor* and
+//! *operation*.
 
 pub mod attach;
 mod outbox;
@@ -278,13 +275,13 @@ impl Relay {
             subscribers.push(ownership);
         }
 
-        // Join the sinks' lease groups last, so that the dispatchers exist when lanes are assigned.
+        // Join the sinks' groups last, so that the dispatchers exist when lanes are assigned.
         if !subscribers.is_empty() {
             self.leases.join(subscribers);
         }
 
         self.first_attach.call_once(|| {
-            // Joining a lease group can take one lease period. If nothing is discovered yet, join
+            // Joining a group can take one lease period. If nothing is discovered yet, join
             // now, so that it does not delay the first outbox.
             if total == 0 && self.role == RelayRole::Discovering {
                 let workers = self.outboxes.workers().iter();

@@ -1,9 +1,11 @@
-//! The *canary* of a paused sink: the one message that it sends to show that it can be resumed.
+//! Claims and reports the canary of a paused sink, which shows whether the sink can be resumed.
 //!
 //! An operator's command stores a request in the registry. In every instance and outbox, each
 //! source that has a message which may go first tries to claim the request, and only one succeeds.
 //! It sends the message, records the outcome in the row like any other, and then reports it. The
 //! sink stays paused throughout, until the command has seen a delivery.
+//!
+//! See the [glossary](toa_outbox_core::glossary) for *canary*.
 
 use toa_outbox_core::{
     error::Result,

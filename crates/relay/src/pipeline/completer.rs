@@ -14,14 +14,11 @@
 //! [in flight](super::in_flight), which applies backpressure to the sources. A result that the
 //! server rejects for its row is [set aside](rejected) instead, so that it blocks no other row.
 //!
-//! # Terms
+//! A [`Completion`] holds the outcomes of the routes that the dispatcher has
+//! [claimed](super::in_flight) in one row. A *chain* is the rows that a key or an ordered sink has
+//! in flight. Their completions have equal `ack`s, and none is written before an earlier one.
 //!
-//! - A *route* leads to one sink, and carries one label of entity changes or one *pattern* of event
-//!   names. The *registry* stores the routes of all instances.
-//! - A *completion* holds the outcomes of one row on some of its routes.
-//! - The dispatcher *claims* a row's routes in memory, so that they are not sent twice at once.
-//! - A *chain* is the rows that a key or an ordered sink has in flight. Their completions have equal
-//!   `ack`s, and none is written before an earlier one.
+//! See the [glossary](toa_outbox_core::glossary) for *route*, *routed* and *registry*.
 
 #![expect(clippy::disallowed_types, reason = "this module records outcomes")]
 
@@ -400,8 +397,7 @@ impl Completer {
         {
             // The cheap update is written first, so a row must not use it if an earlier row of its
             // chain needs the other update. A crash in between would leave only the earlier row
-            // outstanding, and it would be sent again out of order. Nor can a row use it that is
-            // *routed*, which means that it already lists its deliveries.
+            // outstanding, and it would be sent again out of order. Nor can a routed row use it.
             let follows_unfinished = ack.is_some() && ack == unfinished_chain;
             let may_finish = !outcome.is_routed && !follows_unfinished;
 

@@ -8,9 +8,11 @@
 //! message carries this lease, which is checked again just before sending. A call that outlasts
 //! the lease may be repeated by the lane's owner.
 //!
-//! A *route* leads from the outbox to one sink. A worker's *permits* limit its rows in flight. A
-//! sink with key order gets its numbered rows through a *sequencer* instead, which queues them per
-//! key, and can *look up* a key's next rows in the outbox.
+//! A worker takes rows only within its sink's [limit](super::limit). A sink with key order gets its
+//! numbered rows through a [sequencer](super::sequencer) instead, which queues them per key, and
+//! can look up a key's next rows in the outbox.
+//!
+//! See the [glossary](toa_outbox_core::glossary) for *route*, *outstanding* and *lease*.
 
 use std::{
     cell::LazyCell,

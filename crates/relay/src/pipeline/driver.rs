@@ -11,9 +11,9 @@
 //! A *mixed* batch spans partitions, and uses the capacity of the first. Its failure counts for no
 //! breaker. Instead, its partitions get separate batches until one of those has succeeded.
 //!
-//! A *partition* is a part of a sink that fails independently, such as an exchange. Each has its
-//! own circuit breaker, and one more per event name. A *probe* is the message that tests whether an
-//! open breaker can close.
+//! Each partition has its own circuit breaker, and one more per event name.
+//!
+//! See the [glossary](toa_outbox_core::glossary) for *partition* and *probe*.
 
 mod acquire;
 mod breaker;

@@ -1,9 +1,9 @@
 //! Tracks the rows of one outbox in memory, so that each attempt is dispatched only once.
 //!
-//! The commit hook, the change listener and the pumps can all yield the same row. A claimed route
-//! goes from *sending* to *unwritten* (its outcome is known) to *written*, and is then evicted. A
-//! route that was not attempted is released immediately. A retry or replay has a later [`Attempt`]
-//! and can be claimed again.
+//! The commit hook, the change listener and the pumps can all yield the same row, so the dispatcher
+//! *claims* its routes first. A claimed route goes from *sending* to *unwritten* (its outcome is
+//! known) to *written*, and is then evicted. A route that was not attempted is released
+//! immediately. A retry or replay has a later [`Attempt`] and can be claimed again.
 //!
 //! Written routes are kept for as long as a source could yield a stale copy of the row:
 //!

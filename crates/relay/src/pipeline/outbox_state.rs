@@ -252,7 +252,7 @@ impl OutboxState {
         snapshot.check_origin(self.table(), self.routes.component())
     }
 
-    /// Returns the labels of `routes`.
+    /// Returns the matchers of `routes`.
     pub(crate) fn labels(&self, routes: RouteSet) -> Vec<&str> {
         routes
             .iter()

@@ -105,7 +105,7 @@ impl PumpTimer {
     }
 
     /// Marks the outbox as idle, and returns `true`, if it `is_empty`. A wakeup in the meantime
-    /// prevents that, because it may be for a row that the probe did not see.
+    /// prevents that, because it may be for a row that the check did not see.
     pub(crate) async fn idle_if(&self, is_empty: impl Future<Output = bool>) -> bool {
         self.activity.send_replace(Activity::Probing);
         let is_empty = is_empty.await;

@@ -1,7 +1,9 @@
 //! Collects the keys of one outbox that have rows for one key-ordered sink.
 //!
-//! The writer numbers the rows of each key, and the sink gets them in that order. A key is
-//! *blocked* while its first outstanding row cannot be sent, as during that row's backoff.
+//! The writer numbers the rows of each key, and the sink gets them in that order. [`keys`] decides
+//! which may be sent next, and which keys are blocked, as during the backoff of their head.
+//!
+//! See the [glossary](toa_outbox_core::glossary) for *head*.
 
 pub(crate) mod keys;
 #[cfg(test)]

@@ -3,8 +3,9 @@
 //! A process has one worker per sink, shared by all outboxes. A row's permit is released when the
 //! sink responds, before the outcome is written.
 //!
-//! A *job* is a batch of rows from a dispatcher. *Rendering* turns a row into the sink's messages,
-//! which wait in queues until the driver, which enforces the sink's limits, lets them be sent.
+//! Rows arrive from a dispatcher in batches, as jobs. *Rendering* turns a row into the messages for
+//! the sink's routes. They wait in queues until the driver, which enforces the sink's limits, lets
+//! them be sent.
 
 mod handle;
 mod job;

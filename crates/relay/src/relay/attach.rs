@@ -8,10 +8,10 @@
 //! [Discovery](discovery) registers its sinks once, for all outboxes, and prepares each outbox when
 //! it finds it.
 //!
-//! The *manifest* is an outbox's stored name, retention and format version. A *cursor* is the
-//! position of a sink with commit order. An `Embedded` relay runs in the service that writes the
-//! outbox. The others are sidecars, which are `Declaring` their outboxes in the configuration or
-//! `Discovering` them.
+//! A [`RelayRole`] says whether the relay is embedded, or which kind of sidecar it is.
+//!
+//! See the [glossary](toa_outbox_core::glossary) for *manifest*, *cursor*, *declared* and
+//! *discovered*.
 
 pub mod check;
 pub mod discovery;

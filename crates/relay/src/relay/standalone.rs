@@ -2,7 +2,7 @@
 //!
 //! No row is stored. The write waits for the sinks, and the outcomes are returned to the caller.
 //!
-//! A sink may request a *pause*, which normally lasts until an operator resumes it. That is not
+//! A sink may request a pause, which normally lasts until an operator resumes it. That is not
 //! possible in this mode, so a pause fails the write and is cleared at once (`take_pause`).
 
 use std::{sync::Arc, time::Duration};

@@ -9,7 +9,7 @@
 //!   order, or if the owner changed in between.
 //! - **Missed rows**, such as a malformed row that was fixed later, are found by the [reader] and
 //!   get a `nextAttemptAt`. The owner's pump then delivers them like any retry, out of order.
-//!   A label that the owner does not serve is delivered the same way by another instance.
+//!   A route that the owner does not serve is delivered the same way by another instance.
 //! - **Scheduled rows** bypass the cursor. Once one is due, the reader's scan finds it and the
 //!   owner routes it, unless another sink has done so. The pump then delivers it.
 //! - **Rows that Toa manages** cannot record a result, so only the cursor tracks them. They are

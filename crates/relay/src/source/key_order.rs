@@ -2,17 +2,19 @@
 //!
 //! The other sources yield rows in any order, so they only *offer* them. A row that directly
 //! follows the last one of its key is queued. After an unknown head or a gap, the owner of the
-//! key's lane [looks up](lookup) its first outstanding rows. It hands the worker one *run* of
-//! consecutive rows per key, and the next once the sink has accepted that. Their results are stored
-//! in the same order, so a crash repeats only the latest rows, and the sink ends with the last.
+//! key's lane [looks up](lookup) its first outstanding rows. It hands the worker one run per key,
+//! and the next once the sink has accepted that. Their results are stored in the same order, so a
+//! crash repeats only the latest rows, and the sink ends with the last.
 //!
 //! This is safe without the lease, which only prevents duplicates: a snapshot that contains a row
 //! contains all earlier rows of its key, and a finished row becomes outstanding only as a replay.
 //!
-//! A key whose first row waits for a retry is forgotten until the pump offers that row again.
-//! Polled rows behind a blocked or slow key are *parked*, which hides them from later polls.
-//! Nothing unparks them, because the owner continues with a key until it has no outstanding rows.
-//! After a crash or an operator's intervention, a periodic scan finds their keys.
+//! A key whose head waits for a retry is forgotten until the pump offers that row again. Polled
+//! rows behind a blocked or slow key are parked. Nothing unparks them, because the owner continues
+//! with a key until it has no outstanding rows. After a crash or an operator's intervention, a
+//! periodic scan finds their keys.
+//!
+//! See the [glossary](toa_outbox_core::glossary) for *head*, *run* and *parked*.
 
 mod lookup;
 

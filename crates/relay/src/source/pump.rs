@@ -10,10 +10,10 @@
 //! A row that waits for a failing partition or event stays due, because updating it again would
 //! cost more than reading it. A sink's pump pauses in proportion to the time that such reads take.
 //!
-//! A new row is implicitly outstanding for every sink. *Routing* it stores an explicit delivery for
-//! each. A *scheduled* row, which has a `not_before` time, is routed before it is sent, because
-//! that update waits for any open transaction that cancels the row. The pumps of its sinks then
-//! find it.
+//! A scheduled row, which has a `not_before` time, is routed before it is sent, because that update
+//! waits for any open transaction that cancels the row. The pumps of its sinks then find it.
+//!
+//! See the [glossary](toa_outbox_core::glossary) for *routed*, *outstanding* and *partition*.
 
 use std::{mem, panic::resume_unwind, sync::Arc, time::Duration};
 

@@ -1,9 +1,8 @@
 //! Updates the rows of routes that are new, changed, abandoned or removed.
 //!
-//! A *route* is one label of entity changes, or one *pattern* of named events, from an outbox to a
-//! sink. *Routing* a row lists a delivery in it for each route in the *registry*, the stored list
-//! of sinks. A *handler* is a sink that runs a function of the service. It is *abandoned* once no
-//! instance has run it for its grace period.
+//! A handler's routes are *abandoned* once no instance has run it for its grace period.
+//!
+//! See the [glossary](toa_outbox_core::glossary) for *route*, *routed* and *registry*.
 
 #![expect(
     clippy::disallowed_types,

@@ -7,6 +7,8 @@
 //! Rows that were routed before a pattern was registered lack its entry. This task adds it, at
 //! startup and whenever the sink's patterns change. Route cleanup and replay reassign deliveries
 //! in the same way.
+//!
+//! See the [glossary](toa_outbox_core::glossary) for *route* and *matcher*.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -126,8 +128,6 @@ impl Handover {
 impl Registered {
     /// Reads the sink's routes from the cached registry, and sorts them into those that this
     /// instance serves (`own`), the `others`, and those that an operator has `removed`.
-    ///
-    /// A route is either a pattern of named events, or a label of entity changes.
     fn read(outbox: &OutboxState, sink: &SinkHandle) -> Self {
         let store = outbox.store();
         let routes = outbox.routes();

@@ -2,7 +2,7 @@
 //!
 //! An idle outbox is not polled, counted or cleaned up. It wakes as soon as it may have work:
 //!
-//! - Without a change stream, one *probe* replaces each fast poll. It looks for any unpublished
+//! - Without a change stream, one cheap check replaces each fast poll. It looks for any unpublished
 //!   row, so it also finds late commits and replays.
 //! - A change stream wakes the outbox for each insert, and it is idle only while that stream is
 //!   current. Updates are not streamed, so a replay announces itself in the registry.
@@ -54,7 +54,7 @@ async fn wait_for_work(outbox: &OutboxState, sweep_at: Instant) {
         let check_at = next_tick(Instant::now(), period.min(outbox.interval()));
         sleep_until(check_at).await;
 
-        // A slow probe may be passing dead index entries, which fast polls do not.
+        // A slow check may be passing dead index entries, which fast polls do not.
         if polling.is_some()
             && (!is_empty(outbox, sweep_at).await || check_at.elapsed() > period / 2)
         {
@@ -63,7 +63,7 @@ async fn wait_for_work(outbox: &OutboxState, sweep_at: Instant) {
     }
 }
 
-/// Returns `true` if probes or the change stream would notice the outbox's next work.
+/// Returns `true` if the checks or the change stream would notice the outbox's next work.
 fn is_watched(outbox: &OutboxState) -> bool {
     let snapshot = outbox.snapshot();
     if snapshot.is_replaying(outbox.table()) {

@@ -1,10 +1,9 @@
 //! Refreshes the registry, applies its pauses, keeps this instance's sinks registered, and cleans
 //! up after removals.
 //!
-//! The *registry* is the stored list of sinks and their state, which all instances share. It also
-//! records *consumers*: the partitions, such as exchanges, that have ever had a recipient. An
-//! `Operation` logs the failures and stalls of a recurring task, and adds them to the health
-//! report.
+//! The registry also records *consumers*: the partitions that have ever had a recipient.
+//!
+//! See the [glossary](toa_outbox_core::glossary) for *registry*, *partition* and *operation*.
 
 use std::{
     collections::{BTreeSet, HashMap},

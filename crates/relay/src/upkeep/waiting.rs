@@ -1,8 +1,10 @@
 //! Delivers the messages that wait for a consumer, once their partition has one.
 //!
 //! A destination does not announce a new consumer. Each round therefore sends the oldest message of
-//! every partition as a *probe*, which changes no row unless it arrives. If it does, the others
+//! every partition as a probe, which changes no row unless it arrives. If it does, the others
 //! return to the backlog. The instance that owns the lane of that row sends the probe.
+//!
+//! See the [glossary](toa_outbox_core::glossary) for *partition* and *probe*.
 
 #![expect(
     clippy::disallowed_types,

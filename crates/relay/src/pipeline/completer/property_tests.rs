@@ -3,7 +3,7 @@
 //! Updates are delayed and duplicated, sinks fail, operators replay and discard, and a new sink
 //! registers midway. Each row is then compared with what the sinks accepted.
 //!
-//! For a longer run: `STORM=60 SEED=7 cargo test --lib concurrent_completions -- --ignored`.
+//! To test for longer: `STORM=60 SEED=7 cargo test --lib concurrent_completions -- --ignored`.
 
 use std::{
     collections::{HashMap, HashSet},

@@ -1,8 +1,9 @@
 //! Grants a [`BatchSlot`] once the pause state, the breakers and all limits allow a batch.
 //!
-//! A *partition* is a part of a sink that fails independently, such as an exchange. `WHOLE_SINK` is
-//! the default one. Any other may use only a *share* of the sink's in-flight limit. A *run* is a
-//! sequence of messages with one key that must be sent in order.
+//! Any partition but the default one, [`WHOLE_SINK`], may use only a share of the sink's in-flight
+//! limit.
+//!
+//! See the [glossary](toa_outbox_core::glossary) for *partition* and *run*.
 
 use std::borrow::Borrow;
 

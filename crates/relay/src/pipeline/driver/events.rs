@@ -4,7 +4,7 @@
 //! sampled per name, and hold back no other name. If several names fail in a row, each is held back
 //! from its first failure.
 //!
-//! A run of poison messages looks like an outage that ends with every good probe. Each time the
+//! A series of poison messages looks like an outage that ends with every good probe. Each time the
 //! failure rate opens a breaker, it therefore takes twice as many failures to open it again, until
 //! 20 messages in a row have been delivered.
 

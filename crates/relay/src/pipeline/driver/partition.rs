@@ -9,14 +9,11 @@
 //! | Fails, or names a delay, for one message | That message |
 //! | Is slow to answer the messages of a flow | That [flow](super::flows) |
 //!
-//! # Terms
+//! The partition has a circuit breaker, and one more for each event name. A breaker's *generation*
+//! changes each time it opens, which makes the earlier batches stale. An
+//! [unroutable](super::unroutable) message is *kept* if it stays in the backlog.
 //!
-//! - A *partition* is a part of a sink that fails independently, such as an exchange. It has a
-//!   circuit breaker, and one more for each *event* name.
-//! - A *probe* is a batch of one message that tests whether an open breaker can close.
-//! - A *flow* is the messages of one event to one destination. Flows share the concurrency fairly.
-//! - A breaker's *generation* changes each time it opens, which makes the earlier batches stale.
-//! - An unroutable message had no consumer. It is *kept* if it stays in the backlog.
+//! See the [glossary](toa_outbox_core::glossary) for *partition* and *probe*.
 
 use std::{collections::HashMap, ops::Add, time::Duration};
 use toa_outbox_core::{

@@ -1,7 +1,9 @@
 //! The partitions of a sink. Their names can come from event data, so their number is bounded.
 //!
-//! A *partition* is a part of a sink that fails independently, such as an exchange. `WHOLE_SINK` is
-//! the unnamed default. Within a partition, single event names can fail while the others work.
+//! [`WHOLE_SINK`] is the unnamed default. Within a partition, single event names can fail while the
+//! others work.
+//!
+//! See the [glossary](toa_outbox_core::glossary) for *partition*.
 
 use std::{sync::Arc, time::Duration};
 

@@ -1,7 +1,8 @@
 //! Sends one batch, and applies its result to the partition and the sink.
 //!
-//! A *partition* is a part of a sink that fails independently, such as an exchange. Each has its
-//! own circuit breakers, concurrency limit and batch size.
+//! Each partition has its own circuit breakers, concurrency limit and batch size.
+//!
+//! See the [glossary](toa_outbox_core::glossary) for *partition*.
 
 use std::time::Duration;
 use toa_outbox_core::{

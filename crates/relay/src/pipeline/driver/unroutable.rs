@@ -1,6 +1,6 @@
 //! Decides what becomes of an *unroutable* message, which reached no consumer.
 //!
-//! A *partition* is a part of the sink, such as an exchange.
+//! See the [glossary](toa_outbox_core::glossary) for *partition*.
 
 use toa_outbox_core::{
     model::sink::Order, routing::message::Message, sink::Outcome, telemetry::command::CliCommand,

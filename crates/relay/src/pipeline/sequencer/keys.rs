@@ -7,20 +7,22 @@
 //!                   └───────── more to load ──────┴── more to send ────┘
 //! ```
 //!
-//! A key sends one *run* of consecutive rows at a time, and the next as soon as the sink has
-//! accepted it. Its rows are *in flight* until their results are stored. The key is *settling*
-//! until then if it has nothing to send, or has reached its limit. So it is never looked up,
-//! blocked or idle while the outbox does not show what it has sent.
+//! A key sends one run at a time, and the next as soon as the sink has accepted it. Its rows are in
+//! flight until their results are stored. The key is *settling* until then if it has nothing to
+//! send, or has reached its limit. So it is never looked up, blocked or idle while the outbox does
+//! not show what it has sent.
 //!
 //! A *lookup* is a query for the first outstanding rows of some keys. A key is *long* if its last
 //! lookup found more rows than it could queue.
 //!
 //! The rows of a key are numbered consecutively. A key is *active* while it is in one of the states
 //! before `idle`, and its `last` is the number up to which all rows are finished, in flight or
-//! queued. It is *blocked* if its first outstanding row, the *head*, cannot be sent now.
+//! queued. It is *blocked* if its head cannot be sent now.
 //!
 //! Queued rows share a byte `budget`. Half of it is reserved, so that a lookup can queue a small
 //! share for each key even while other keys have long queues.
+//!
+//! See the [glossary](toa_outbox_core::glossary) for *run*, *head* and *parked*.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -307,8 +309,8 @@ impl<T> Keys<T> {
     }
 
     /// Queues the row if it directly follows the last one of its key. Otherwise the key is looked
-    /// up. A polled row that has to wait long is *parked*: it is postponed in the outbox, so that
-    /// later polls do not read it. `offer.poll` is `None` for a row that was not polled.
+    /// up. A polled row that has to wait long is parked. `offer.poll` is `None` for a row that was
+    /// not polled.
     pub(crate) fn offer(&mut self, offer: Offer<'_, T>) {
         let Offer { lane, poll, .. } = offer;
         let name = &offer.sequence.key;

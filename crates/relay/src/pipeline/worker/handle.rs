@@ -1,8 +1,9 @@
 //! Connects a worker to one outbox, and turns the outcomes of its messages into row updates.
 //!
-//! An event is either a *named event* or an entity change. A change has no name of its own, and is
-//! published under the *label* of each route, such as `created`. A message is *unroutable* if the
-//! destination had no consumer for it.
+//! An entity change has no name of its own, and is published under the label of each route. A named
+//! event is sent once, however many of the sink's routes match it.
+//!
+//! See the [glossary](toa_outbox_core::glossary) for *route*, *label* and *event name*.
 
 use std::{
     sync::{
@@ -161,7 +162,7 @@ impl SinkHandle {
         attempts: &Attempts,
         deadline: &LeaseDeadline,
     ) -> RenderedRow {
-        // Makes the labels share one decoded copy of the event, if any of them needs it.
+        // Makes the routes share one decoded copy of the event, if any of them needs it.
         let _decoded = row.event.decoded();
         let name = row.event.name();
         let mut rendered = RenderedRow::default();

@@ -3,9 +3,10 @@
 //! A job has one permit, and its outcomes reach the completer together if they arrive together. A
 //! row that is slow holds up no other, because the permit shrinks as rows finish.
 //!
-//! The *permit* is the job's part of the sink's limit on rows and bytes in flight. *Rendering*
-//! turns a row into messages for the sink's routes. A *run* is consecutive rows of one key that
-//! must be sent in order. They share an `Ack`, and rows outside a run have none.
+//! The [`Permit`] is the job's part of the sink's limit on rows and bytes in flight. The rows of a
+//! run share an [`Ack`], and rows outside a run have none.
+//!
+//! See the [glossary](toa_outbox_core::glossary) for *run*.
 
 use std::{collections::VecDeque, mem, sync::Arc, time::Duration};
 
@@ -26,8 +27,7 @@ use crate::pipeline::{
 /// Rows of one outbox for one sink.
 pub(crate) struct Job {
     sink: Arc<SinkHandle>,
-    /// The rows that are not rendered yet. Neighbours that share an [`Ack`] form a *run*, whose
-    /// messages are sent in order.
+    /// The rows that are not rendered yet. Neighbours that share an [`Ack`] form a run.
     rows: VecDeque<(Sendable, Option<Ack>)>,
     permit: Permit,
 }

@@ -1,4 +1,4 @@
-//! The rendered messages that wait for a slot, in one queue per partition and [`Group`].
+//! The rendered messages that wait for a [`BatchSlot`], in one queue per partition and [`Group`].
 //!
 //! A queued message holds one of the sink's permits, so it stays only while the sink is making
 //! progress. Otherwise it is *deferred*: it goes back to the outbox without using an attempt. Only
@@ -7,9 +7,7 @@
 //! The messages of a run wait as one entry. Those that do not fit in its batch are queued again
 //! once that has succeeded. After a failure, the remainder of the run gets no outcome.
 //!
-//! A *slot* is the driver's permission to send one batch. A *partition* is a part of the sink that
-//! fails independently, such as an exchange. A *run* is messages of one key that must stay in
-//! order. A *probe* is the message that tests whether an open circuit breaker can close.
+//! See the [glossary](toa_outbox_core::glossary) for *partition*, *run* and *probe*.
 
 use std::{
     cmp::Reverse,
@@ -553,8 +551,8 @@ impl Queue {
     /// messages that follow it.
     ///
     /// Those with the fewest failures come first. Ties are broken either at random or in favor of
-    /// the newest, which is least likely to belong to a run of poison messages. Some probes prefer
-    /// a second attempt instead, in case the destination fails every first one.
+    /// the newest, which is least likely to belong to a series of poison messages. Some probes
+    /// prefer a second attempt instead, in case the destination fails every first one.
     fn sort_for_probe(&mut self, driver: &Driver) {
         let prefers_newest: bool = rand::random();
         let preferred_attempt = driver.attempt_for_probe();

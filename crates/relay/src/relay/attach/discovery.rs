@@ -1,7 +1,9 @@
 //! Finds and prepares the outboxes of a relay that declares none.
 //!
 //! Discovery runs in rounds. A *starting* sink is a new one that is configured to skip the existing
-//! rows. An outbox's *manifest* stores its component name and retention in the registry.
+//! rows.
+//!
+//! See the [glossary](toa_outbox_core::glossary) for *manifest* and *selector*.
 
 use std::{
     collections::{HashMap, HashSet},

@@ -165,9 +165,9 @@ pub(super) async fn register(
         .iter()
         .partition(|request| starting.contains(&request.id.sink));
 
-    // A new row is outstanding for whichever sinks are registered. *Routing* it writes the current
-    // sinks into the row, after which later ones do not get it. So route the existing rows after
-    // registering the sinks that must get them, and before registering the others.
+    // A new row is outstanding for whichever sinks are registered. Once it is routed, later ones do
+    // not get it. So route the existing rows after registering the sinks that must get them, and
+    // before registering the others.
     register_all(cache, &gets_backlog, &before).await?;
     for store in outboxes {
         if starts_now
@@ -202,7 +202,7 @@ pub(super) async fn register(
     Ok(activation)
 }
 
-/// Creates the lease groups of the sinks that are not registered, so that their first member need
+/// Creates the groups of the sinks that are not registered, so that their first member need
 /// not wait for earlier leases to expire.
 ///
 /// An instance serves a sink only while it is registered, so nobody holds such a lease. Call this

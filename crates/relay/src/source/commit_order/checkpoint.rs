@@ -1,9 +1,10 @@
 //! Records the progress of an ordered stream: first in the rows, then in the cursor.
 //!
-//! The *cursor* is the sink's stored position in the stream. A *checkpoint* collects what has
-//! finished since the last write. Rows that the Toa framework manages cannot record a result, so
-//! the cursor keeps the highest delivered id (`toa_row`), and counts those that Toa deleted too
-//! early.
+//! A *checkpoint* collects what has finished since the last write, so that the outcomes and the
+//! cursor are written in one go. Rows that the Toa framework manages cannot record a result, so the
+//! cursor keeps the highest delivered id (`toa_row`), and counts those that Toa deleted too early.
+//!
+//! See the [glossary](toa_outbox_core::glossary) for *cursor*.
 
 use std::{collections::VecDeque, mem::take, time::Duration};
 

@@ -1,15 +1,15 @@
 //! Sends the queued rows of an ordered stream through the sink's driver, one request at a time.
 //!
-//! The *head* is the first unfinished row, and its *neighbour* is the next. If the head keeps
-//! failing, the [neighbour test](super::policy) tells a poison row from an outage.
+//! If the head keeps failing, the [neighbour test](super::policy) tells a poison row from an
+//! outage. The test sends the next row out of turn. If that is delivered and the head then fails
+//! again, the head is dead-lettered. If the neighbour fails too, that counts as an outage.
 //!
-//! The test sends the neighbour out of turn. If that is delivered and the head then fails again,
-//! the head is dead-lettered. If the neighbour fails too, that counts as an outage.
+//! Rows come from the [reader](super::reader), and finished ones go to the
+//! [checkpoint](super::checkpoint). A *stall* is the retry state of a head that has failed or is
+//! *blocked*. A blocked row can be neither sent nor dead-lettered, for example because it is
+//! malformed.
 //!
-//! - The *reader* is a task that reads rows from the sink's stored position, the *cursor*.
-//! - A *stall* is the retry state of a head that has failed or is *blocked*. A blocked row can be
-//!   neither sent nor dead-lettered, for example because it is malformed.
-//! - The *checkpoint* collects finished rows, to write their outcomes and the cursor in one go.
+//! See the [glossary](toa_outbox_core::glossary) for *head* and *cursor*.
 
 mod canary;
 
@@ -60,7 +60,7 @@ pub(super) struct DeliveryLoop<'a> {
     log_throttle: &'a mut LogThrottle,
     items: mpsc::Receiver<Item>,
     reader_task: JoinSet<Result<(), StopReason>>,
-    /// Unfinished rows in delivery order. The first is the *head*.
+    /// Unfinished rows in delivery order. The first is the head.
     queue: VecDeque<Item>,
     /// `Some` while the head blocks the stream.
     stall: Option<Stall>,

@@ -1,7 +1,8 @@
 //! A row on its way through an ordered stream.
 //!
-//! A *route* is one label, or one pattern of event names, from the outbox to the sink. A row can
-//! have a result for each of its routes.
+//! It can have a result for each of its routes.
+//!
+//! See the [glossary](toa_outbox_core::glossary) for *route*.
 
 use bson::Bson;
 use toa_outbox_core::{
@@ -154,7 +155,7 @@ impl Item {
     /// already have a result. Returns `true` if the messages have changed.
     pub(super) fn update(&mut self, mut current: Self) -> bool {
         if self.blocked.is_some() {
-            // Nothing was sent, and the repair may change which labels apply.
+            // Nothing was sent, and the repair may change which routes apply.
             self.results.clear();
         }
 

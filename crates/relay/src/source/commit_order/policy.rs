@@ -1,7 +1,8 @@
-//! Decides what follows a failure of the head, the first undelivered row. Performs no I/O.
+//! Decides what follows a failure of an ordered stream's head. Performs no I/O.
 //!
 //! A head that has used up its attempts is either poison or the victim of an outage. The *neighbour
-//! test* tells them apart with three requests in a row:
+//! test* tells them apart with three requests in a row, of which the second sends the row after the
+//! head, its *neighbour*:
 //!
 //! ```text
 //!  Head ── fails ──► Neighbour ── delivered ──► Confirm ── fails ──► dead letter
@@ -16,6 +17,8 @@
 //! A head that is refused as if the destination were overloaded uses no attempts, so its test is
 //! triggered by time. If the neighbour is delivered, the driver starts to count the head's
 //! attempts, and it is dead-lettered once they are used up.
+//!
+//! See the [glossary](toa_outbox_core::glossary) for *head*.
 
 use std::time::Duration;
 

@@ -1,9 +1,10 @@
 //! Prefetches and renders the rows of an ordered sink.
 //!
-//! The *feed* yields the outbox's rows in delivery order, starting at the sink's stored *cursor*.
-//! Each entry has the *phase* in which it was read (existing rows by id, or the change stream), and
-//! may have a resume *token*. A *route* is one label, or one pattern of event names, from the
-//! outbox to the sink. *Rendering* turns a row into the messages for its routes.
+//! The *feed* yields the outbox's rows in delivery order, starting at the sink's cursor. Each entry
+//! has the phase in which it was read (existing rows by id, or the change stream), and may have a
+//! resume token.
+//!
+//! See the [glossary](toa_outbox_core::glossary) for *cursor* and *route*.
 
 use std::sync::Arc;
 

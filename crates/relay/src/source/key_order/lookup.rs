@@ -1,7 +1,8 @@
 //! Reads the first outstanding rows of some keys in one query.
 //!
 //! The rows of a key are delivered in the order of their numbers, so no row may pass one that
-//! cannot be sent yet. A key is *blocked* if that is its first row.
+//! cannot be sent yet. If that is its first row, the key is
+//! [blocked](crate::pipeline::sequencer::keys).
 
 use std::{collections::HashMap, sync::Arc};
 
