@@ -29,14 +29,14 @@ pub(crate) struct Canary<'a> {
 }
 
 impl<'a> Canary<'a> {
-    /// Claims the request `id` for the message of `row` with `label`. Returns `None` if another
-    /// source was first, or the request has ended.
+    /// Claims the request `id` for the message of `row` with `event_name`. Returns `None` if
+    /// another source was first, or the request has ended.
     pub(crate) async fn claim(
         outbox: &'a OutboxState,
         driver: &'a Driver,
         id: CanaryId,
         row: &RowId,
-        label: &str,
+        event_name: &str,
     ) -> Result<Option<Self>> {
         // Stop the other sources. If the request stays open, the next refresh brings it back.
         driver.set_canary_request(None);
@@ -44,7 +44,7 @@ impl<'a> Canary<'a> {
         let message = CanaryMessage {
             outbox: outbox.table().to_owned(),
             row: row.to_string(),
-            event_name: label.to_owned(),
+            event_name: event_name.to_owned(),
         };
         let registry = outbox.registry();
         let is_claimed = registry.claim_canary(driver.name(), &id, &message).await?;

@@ -253,7 +253,7 @@ impl OutboxState {
     }
 
     /// Returns the matchers of `routes`.
-    pub(crate) fn labels(&self, routes: RouteSet) -> Vec<&str> {
+    pub(crate) fn matchers(&self, routes: RouteSet) -> Vec<&str> {
         routes
             .iter()
             .filter_map(|index| self.routes.list.get(index))

@@ -40,7 +40,7 @@ pub(crate) enum Activity {
     #[default]
     Awake,
     /// Awake, but about to become idle unless it has work or is woken.
-    Probing,
+    Checking,
     /// It has had nothing to deliver since this time.
     Idle(Instant),
 }
@@ -107,11 +107,11 @@ impl PumpTimer {
     /// Marks the outbox as idle, and returns `true`, if it `is_empty`. A wakeup in the meantime
     /// prevents that, because it may be for a row that the check did not see.
     pub(crate) async fn idle_if(&self, is_empty: impl Future<Output = bool>) -> bool {
-        self.activity.send_replace(Activity::Probing);
+        self.activity.send_replace(Activity::Checking);
         let is_empty = is_empty.await;
 
         self.activity.send_if_modified(|activity| {
-            if mem::take(activity) == Activity::Probing && is_empty {
+            if mem::take(activity) == Activity::Checking && is_empty {
                 *activity = Activity::Idle(Instant::now());
             }
             activity.is_idle()
@@ -167,7 +167,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn wakeup_during_probe_prevents_idling() {
+    async fn wakeup_during_check_prevents_idling() {
         let timer = PumpTimer::default();
         let is_awake = || timer.wait_awake().now_or_never().is_some();
         let overtaken = async {

@@ -119,8 +119,8 @@ impl CanarySource {
             message,
         } = candidate;
         let driver = self.sink.driver();
-        let label = self.label(&row.row, routes);
-        let Some(canary) = Canary::claim(&self.outbox, driver, id, &row.row.id, label).await?
+        let event_name = self.event_name(&row.row, routes);
+        let Some(canary) = Canary::claim(&self.outbox, driver, id, &row.row.id, event_name).await?
         else {
             return Ok(());
         };
@@ -145,8 +145,8 @@ impl CanarySource {
         canary.finish(&outcome).await
     }
 
-    fn label<'a>(&'a self, row: &'a Row, routes: RouteSet) -> &'a str {
-        let of_route = || self.outbox.labels(routes).pop();
+    fn event_name<'a>(&'a self, row: &'a Row, routes: RouteSet) -> &'a str {
+        let of_route = || self.outbox.matchers(routes).pop();
         row.event.name().or_else(of_route).unwrap_or_default()
     }
 

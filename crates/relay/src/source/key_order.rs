@@ -293,14 +293,14 @@ impl KeyOrderDelivery {
         };
 
         Some(async move {
-            let run = || async {
+            let try_lookup = || async {
                 // A sink runs one lookup at a time across its outboxes, which bounds the memory.
                 let _turn = self.sink.limit().lock_lookup().await;
                 lookup
                     .run(&self.outbox, &self.malformed, self.sink.name())
                     .await
             };
-            let (found, is_truncated) = self.lookups.retry(run).await;
+            let (found, is_truncated) = self.lookups.retry(try_lookup).await;
 
             // Queue the rows of each key, and count those that were queued or that block a key.
             let keys = &mut *self.sequencer.lock_keys();
@@ -371,7 +371,7 @@ impl KeyOrderDelivery {
         sequencer.lock_keys().recheck();
         sequencer.wake_task();
 
-        let labels = self.outbox.labels(lanes.routes_for(&owned));
+        let matchers = self.outbox.matchers(lanes.routes_for(&owned));
 
         let mut after = Arc::from("");
         let mut busy = Duration::ZERO;
@@ -382,7 +382,7 @@ impl KeyOrderDelivery {
             let page = self
                 .outbox
                 .store()
-                .scan_keys(self.sink.name(), &labels, &after)
+                .scan_keys(self.sink.name(), &matchers, &after)
                 .await?;
             busy += started.elapsed();
 

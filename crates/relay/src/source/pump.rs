@@ -648,14 +648,14 @@ impl Pump {
         };
 
         let owned = outbox.lanes().routes_for(lanes);
-        let labels = outbox.labels(routes_to(self.sinks()).intersection(owned));
+        let matchers = outbox.matchers(routes_to(self.sinks()).intersection(owned));
         let order = self
             .sinks()
             .next()
             .map(|sink| sink.options().order)
             .unwrap_or_default();
         store
-            .find_due_for_sink(sink, &labels, order, now, lanes, limit)
+            .find_due_for_sink(sink, &matchers, order, now, lanes, limit)
             .await
     }
 }

@@ -77,6 +77,6 @@ fn is_watched(outbox: &OutboxState) -> bool {
 async fn is_empty(outbox: &OutboxState, sweep_at: Instant) -> bool {
     let horizon = sweep_at.duration_since(Instant::now());
     let until = outbox.now().saturating_add(millis(horizon));
-    let probe = outbox.store().may_have_work(until);
-    matches!(timeout(outbox.interval(), probe).await, Ok(Ok(false)))
+    let check = outbox.store().may_have_work(until);
+    matches!(timeout(outbox.interval(), check).await, Ok(Ok(false)))
 }

@@ -63,24 +63,24 @@ impl Driver {
         let shares_limit = state.partitions.get(WHOLE_SINK).is_some();
         let partition = state.partitions.entry(name);
         let mut messages = messages.peekable();
-        let Some(&(head, _)) = messages.peek() else {
+        let Some(&(first, _)) = messages.peek() else {
             return Err(Blocked::Busy(now));
         };
 
         // Wait while the breaker of the partition, or of the first message's event, is open.
-        if let Some(until) = partition.open_until(head, now) {
+        if let Some(until) = partition.open_until(first, now) {
             return Err(Blocked::Open(until));
         }
 
         // The concurrency limits of the partition and of the whole sink.
         let ceiling = self.limits.concurrency;
-        let capacity = partition.capacity(head, now);
+        let capacity = partition.capacity(first, now);
         if capacity == 0 || partition.concurrency.in_flight() >= ceiling {
-            return Err(Blocked::Busy(partition.stalled_since(head)));
+            return Err(Blocked::Busy(partition.stalled_since(first)));
         }
         // Calls to a named partition and probes of a failing event are more likely to hang, so
         // together they get only half of the whole sink's limit.
-        let is_isolated = name != WHOLE_SINK || partition.failing_event(head).is_some();
+        let is_isolated = name != WHOLE_SINK || partition.failing_event(first).is_some();
         if shares_limit {
             state.calls.check_limit(is_isolated, ceiling, now)?;
         }
@@ -101,7 +101,7 @@ impl Driver {
             driver: self,
             partition: name.to_owned(),
             size: prefix.len,
-            ticket: partition.begin(head, prefix.len, prefix.load, now),
+            ticket: partition.begin(first, prefix.len, prefix.load, now),
             is_isolated,
             has_ended: false,
             aborts: self.aborts.subscribe(),

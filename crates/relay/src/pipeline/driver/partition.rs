@@ -248,37 +248,37 @@ impl Partition {
             .unwrap_or(self.progress_at)
     }
 
-    /// Returns the most messages that a batch starting with `head` may have now, provided that its
+    /// Returns the most messages that a batch starting with `first` may have now, provided that its
     /// backoff has ended.
-    pub(super) fn capacity(&self, head: &Message, now: Instant) -> usize {
-        if self.tripped(head).next().is_some() {
+    pub(super) fn capacity(&self, first: &Message, now: Instant) -> usize {
+        if self.tripped(first).next().is_some() {
             // A probe is a batch of one message.
-            let has_failed = self.has_failed(head);
+            let has_failed = self.has_failed(first);
             let is_admitted = self
-                .tripped(head)
+                .tripped(first)
                 .all(|breaker| breaker.admits_probe(has_failed, now));
             return if is_admitted { 1 } else { 0 };
         }
 
         let window = self.breaker.capacity().saturating_add(self.event_probes);
         let limit = self.concurrency.limit();
-        if !self.flows.admits(self.flows.id(head), limit, now) {
+        if !self.flows.admits(self.flows.id(first), limit, now) {
             0
-        } else if self.is_suspect(head) {
+        } else if self.is_suspect(first) {
             window.min(1)
         } else {
             window.min(self.batch_size)
         }
     }
 
-    /// Counts a batch of `messages` messages, of which `head` is the first, as in flight. Returns
-    /// the ticket that the caller passes to `end` when the batch has finished.
+    /// Counts a batch of `messages` messages, which starts with `first`, as in flight. Returns the
+    /// ticket that the caller passes to `end` when the batch has finished.
     ///
     /// `load` is the number of messages and bytes that the batch keeps in memory. It counts towards
     /// the partition's share of the sink's in-flight limit.
     pub(super) fn begin(
         &mut self,
-        head: &Message,
+        first: &Message,
         messages: usize,
         load: Load,
         now: Instant,
@@ -292,15 +292,16 @@ impl Partition {
         // An open breaker normally admits one probe at a time. If the probe is a message that has
         // failed before, it may hang through its own fault. The breakers remember `has_failed`, and
         // if such a probe is slow, they admit a second one that has never failed.
-        let has_failed = self.has_failed(head);
-        // If the breaker of the head's event is not closed, this batch is its probe. It then counts
-        // towards that breaker instead of its flow. `admit` returns the breaker's generation.
-        let event = self.failing_event(head).map(|id| {
+        let has_failed = self.has_failed(first);
+        // If the breaker of the first message's event is not closed, this batch is its probe. It
+        // then counts towards that breaker instead of its flow. `admit` returns the breaker's
+        // generation.
+        let event = self.failing_event(first).map(|id| {
             self.event_probes += 1;
-            let breaker = &mut self.events.entry(head).breaker;
+            let breaker = &mut self.events.entry(first).breaker;
             (id, breaker.admit(messages, has_failed, now))
         });
-        let flow = self.flows.id(head);
+        let flow = self.flows.id(first);
         if event.is_none() {
             self.flows.begin(flow, now);
         }
@@ -549,12 +550,12 @@ impl Partition {
                 // the event's breaker only if a probe failed, or if the destination is to blame, no
                 // other regular request is in flight, and that breaker is not open yet.
                 let is_last = self.concurrency.in_flight() == self.event_probes;
-                let head = &batch[0];
+                let first = &batch[0];
                 let is_new_outage = is_last
-                    && self.events.holding(head).is_none()
+                    && self.events.holding(first).is_none()
                     && cause == Some(Cause::Destination);
                 let is_failing = ended.is_probe || is_new_outage;
-                is_failing.then(|| self.open_event(head, reason, now))
+                is_failing.then(|| self.open_event(first, reason, now))
             }
             // Bisection will show which messages fail.
             Err(BatchError::Failed(_)) => None,

@@ -306,7 +306,7 @@ impl SinkHandle {
     ) -> Option<DeliveryUpdate> {
         let worker = &*self.worker;
         let route = self.all_routes.list.get(route);
-        let label = name
+        let event_name = name
             .or(route.map(|route| &*route.id.matcher))
             .unwrap_or_default();
         let sink = &*worker.name;
@@ -317,13 +317,16 @@ impl SinkHandle {
             Outcome::Delivered | Outcome::Unroutable => {}
             // Debug level, because the driver logs outages and pauses.
             Outcome::Throttled { reason, .. } | Outcome::Pause { reason, .. } => {
-                tracing::debug!(%row, sink, label, reason = &**reason, "delivery deferred");
+                tracing::debug!(
+                    %row, sink, label = event_name, reason = &**reason,
+                    "delivery deferred"
+                );
             }
             Outcome::Retry(reason) | Outcome::Reject(reason) => {
                 let mut log_throttle = lock(&worker.log_throttle);
-                log_throttle.log_similar(&format!("{label}: {reason}"), |count| {
+                log_throttle.log_similar(&format!("{event_name}: {reason}"), |count| {
                     tracing::warn!(
-                        %row, sink, label, reason = &**reason, count,
+                        %row, sink, label = event_name, reason = &**reason, count,
                         "message delivery failed"
                     );
                 });
@@ -340,7 +343,7 @@ impl SinkHandle {
             tracing::error!(
                 %row,
                 sink,
-                label,
+                label = event_name,
                 attempts = attempt.attempts + 1,
                 reason = &**error,
                 "message dead-lettered; fix the cause, then run `{}`",

@@ -219,8 +219,8 @@ impl Jobs {
             for (message, _) in &mut run {
                 message.is_in_run = true;
             }
-            if let Some(head) = run.pop_front() {
-                enqueue(head, run);
+            if let Some(leader) = run.pop_front() {
+                enqueue(leader, run);
             }
         } else {
             messages.for_each(|message| enqueue(message, Run::new()));

@@ -154,8 +154,8 @@ impl<'a> Queues<'a> {
 
     /// Renders the next row of the jobs, and queues its messages.
     pub(super) fn render_next(&mut self) {
-        self.jobs.render_next(|head, followers| {
-            let entry = Entry::new(head, followers, self.driver);
+        self.jobs.render_next(|leader, followers| {
+            let entry = Entry::new(leader, followers, self.driver);
             let queue = queue_for(&mut self.by_partition, &entry.message, self.driver);
             queue.entries.push_back(entry);
         });
@@ -164,8 +164,8 @@ impl<'a> Queues<'a> {
     /// Queues messages that were in a batch, or had to wait for one, ahead of the others.
     /// Returns their queue, unless `run` is empty.
     fn requeue(&mut self, mut run: Run) -> Option<&mut Queue> {
-        let head = run.pop_front()?;
-        let entry = Entry::new(head, run, self.driver);
+        let leader = run.pop_front()?;
+        let entry = Entry::new(leader, run, self.driver);
         let queue = queue_for(&mut self.by_partition, &entry.message, self.driver);
         queue.entries.push_front(entry);
         Some(queue)
@@ -422,14 +422,14 @@ impl Queue {
                 self.sort_for_probe(driver);
             }
 
-            let head = &self.entries.front()?.message;
+            let leader = &self.entries.front()?.message;
             // Our lease on the row has ended, so another instance may be sending it.
-            if !head.deadline.is_valid() {
+            if !leader.deadline.is_valid() {
                 self.release_expired(jobs);
                 continue;
             }
 
-            match driver.try_acquire(turn.partition, self.batchable_with(head)) {
+            match driver.try_acquire(turn.partition, self.batchable_with(leader)) {
                 Ok(slot) => {
                     self.served_at = Some(turn.now);
                     // The halves of a failed batch go before other queues, but only for one turn.
@@ -459,9 +459,9 @@ impl Queue {
         self.entries.iter().map(|entry| entry.len).sum()
     }
 
-    /// Returns `head`, which is the first message, and those that may share its batch. The first
+    /// Returns `leader`, which is the first message, and those that may share its batch. The first
     /// message of an entry carries the load of the whole entry.
-    fn batchable_with(&self, head: &Message) -> impl Iterator<Item = (&Message, Load)> {
+    fn batchable_with(&self, leader: &Message) -> impl Iterator<Item = (&Message, Load)> {
         let mut messages = self.entries.iter().flat_map(|entry| {
             let loads = once(entry.load).chain(repeat(Load::default()));
             entry.messages().zip(loads)
@@ -470,7 +470,7 @@ impl Queue {
 
         // The queue of a half-open breaker, and a run, can have both retries and new messages.
         let following = messages.take_while(|(message, _)| {
-            (message.attempt > 1) == (head.attempt > 1) && message.deadline.is_valid()
+            (message.attempt > 1) == (leader.attempt > 1) && message.deadline.is_valid()
         });
         first.into_iter().chain(following)
     }

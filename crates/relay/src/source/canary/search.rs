@@ -74,12 +74,12 @@ impl<'a> Search<'a> {
             order = Order::None;
         }
 
-        let labels = self.outbox.labels(self.lanes.routes_for(&lanes));
+        let matchers = self.outbox.matchers(self.lanes.routes_for(&lanes));
         let limit = ReadLimit::rows(READ_ROWS);
         let routed_rows = store
             .find_due_for_sink(
                 self.sink.name(),
-                &labels,
+                &matchers,
                 order,
                 END_OF_BACKOFFS,
                 &lanes,
@@ -170,12 +170,12 @@ impl<'a> Search<'a> {
             return Ok(None);
         }
 
-        let labels = self.outbox.labels(candidate.row.lease.routes);
+        let matchers = self.outbox.matchers(candidate.row.lease.routes);
         let keys = [sequence.key.clone()];
         let mut batches = self
             .outbox
             .store()
-            .find_sequenced(self.sink.name(), &labels, &keys, 0, READ_ROWS)
+            .find_sequenced(self.sink.name(), &matchers, &keys, 0, READ_ROWS)
             .await?;
 
         while let Some(mut batch) = batches.next_batch().await? {

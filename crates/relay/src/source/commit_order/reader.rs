@@ -165,8 +165,8 @@ impl CommitOrderDelivery {
             item.results.push((route, first, Outcome::Delivered));
         }
         for (route, error) in rendered.failed {
-            let label = &*self.routes().list[route].id.matcher;
-            let reason = format!("label {}: {error}", item.event_name().unwrap_or(label));
+            let matcher = &*self.routes().list[route].id.matcher;
+            let reason = format!("label {}: {error}", item.event_name().unwrap_or(matcher));
             let reason = Reason::unbuildable(reason);
             if dead_letters {
                 item.results.push((route, first, Outcome::Reject(reason)));

@@ -40,11 +40,11 @@ impl Lookup {
         reporter: &MalformedReporter,
         sink: &str,
     ) -> Result<(Vec<Found<Sendable>>, bool)> {
-        let labels = outbox.labels(self.lease.routes);
+        let matchers = outbox.matchers(self.lease.routes);
         let limit = u32::try_from(self.limit).unwrap_or(u32::MAX);
         let mut batches = outbox
             .store()
-            .find_sequenced(sink, &labels, &self.keys, self.after, limit)
+            .find_sequenced(sink, &matchers, &self.keys, self.after, limit)
             .await?;
 
         let mut results = Results::default();

@@ -64,8 +64,8 @@ impl DeliveryLoop<'_> {
             return Ok(());
         };
 
-        let label = head.event_name().unwrap_or_default();
-        match Canary::claim(&stream.outbox, stream.driver(), id, &row.id, label).await? {
+        let event_name = head.event_name().unwrap_or_default();
+        match Canary::claim(&stream.outbox, stream.driver(), id, &row.id, event_name).await? {
             Some(canary) => canary.finish(&Outcome::Retry(reason.clone())).await,
             None => Ok(()),
         }
