@@ -281,8 +281,8 @@ impl Relay {
         }
 
         self.first_attach.call_once(|| {
-            // Joining a group can take one lease period. If nothing is discovered yet, join
-            // now, so that it does not delay the first outbox.
+            // Joining a group can take one lease period. If nothing is discovered yet, join now, so
+            // that it does not delay the first outbox.
             if total == 0 && self.role == RelayRole::Discovering {
                 let workers = self.outboxes.workers().iter();
                 self.leases

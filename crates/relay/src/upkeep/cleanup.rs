@@ -1,6 +1,6 @@
 //! Updates the rows of routes that are new, changed, abandoned or removed.
 //!
-//! A handler's routes are *abandoned* once no instance has run it for its grace period.
+//! A handler is *abandoned* once no instance has run it for its grace period.
 //!
 //! See the [glossary](toa_outbox_core::glossary) for *route*, *routed* and *registry*.
 

@@ -202,8 +202,8 @@ pub(super) async fn register(
     Ok(activation)
 }
 
-/// Creates the groups of the sinks that are not registered, so that their first member need
-/// not wait for earlier leases to expire.
+/// Creates the groups of the sinks that are not registered, so that their first member need not
+/// wait for earlier leases to expire.
 ///
 /// An instance serves a sink only while it is registered, so nobody holds such a lease. Call this
 /// before registering, so that an instance that starts meanwhile also finds the group.
