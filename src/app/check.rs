@@ -1,9 +1,8 @@
 //! The slow observations of `check`. They change neither the database nor the broker.
 //!
-//! A *probe* is the result of one test, which the health report later turns into issues. The
-//! *registry* stores the routes from outboxes to sinks, and the *membership* has the groups of
-//! running relays. A *route* has a pattern of event names, or a *label* for entity changes, such as
-//! `created`.
+//! Each check yields a [`Probe`], which the health report later turns into issues.
+//!
+//! See the [glossary](toa_outbox_core::glossary) for *registry*, *route*, *group* and *label*.
 
 use std::collections::BTreeSet;
 

@@ -3,8 +3,9 @@
 //! Flags override environment variables, which override the file. An invalid value is an error even
 //! if it is overridden.
 //!
-//! A *layer* holds the raw values of one of these sources, and where each was set. A *component* is
-//! the owner of one outbox. A *label* is a name under which its entity changes are published.
+//! Each of these sources is read into a [`Layer`].
+//!
+//! See the [glossary](toa_outbox_core::glossary) for *component* and *selector*.
 
 mod component;
 mod connection;

@@ -1,8 +1,9 @@
 //! Finds the outboxes of a configuration, and compares them with it.
 //!
-//! A *component* describes one outbox. The configuration either *declares* its components, or they
-//! are *discovered* from the names of the database's tables. An outbox is *skipped* if the sidecar
-//! would not relay it. The *registry* is the database's record of its outboxes and their sinks.
+//! An outbox is *skipped* if the sidecar would not relay it.
+//!
+//! See the [glossary](toa_outbox_core::glossary) for *component*, *declared*, *discovered* and
+//! *registry*.
 
 use std::{collections::BTreeMap, mem, slice, sync::Arc};
 

@@ -3,8 +3,10 @@
 //! A sidecar serves the declared outboxes of one database, or discovers all of them. They share a
 //! change stream, and one worker and group per sink. Each has its own dispatcher and completer.
 //!
-//! The *registry* is the database's record of which sinks get the rows of each outbox. To *attach*
-//! an outbox is to start relaying it.
+//! To *attach* an outbox is to start relaying it.
+//!
+//! See the [glossary](toa_outbox_core::glossary) for *declared*, *discovered*, *group* and
+//! *registry*.
 
 use std::{
     collections::HashSet,
@@ -125,8 +127,8 @@ impl Sidecar {
         let claim = async || attach::claim(database, settings, role).await;
         let (guard, cache) = outlast_outage(report, claim).await?;
 
-        // Each row belongs to a lane, and `membership` divides the lanes among the instances.
-        // `attacher` prepares outboxes for relaying.
+        // `membership` divides the lanes among the instances. `attacher` prepares outboxes for
+        // relaying.
         let membership = Membership::new(settings, connections.membership.clone());
         let mut attacher = Attacher::new(settings, role, cache.clone(), &workers);
         let discovery = Discovery::default();

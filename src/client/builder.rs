@@ -1,7 +1,6 @@
 //! Configures sinks and handlers, and starts the relay of an outbox.
 //!
-//! A *route* connects one label or pattern of events to one sink. Relays *register* their routes in
-//! the database's registry, which decides the sinks that each row must reach.
+//! See the [glossary](toa_outbox_core::glossary) for *route* and *registry*.
 
 #[cfg(feature = "mongodb")]
 mod mongo;

@@ -4,8 +4,10 @@
 //! `Writer` stores rows for another process to deliver. `Inline`, for a standalone server, stores
 //! none and publishes directly.
 //!
-//! Each row belongs to a *lane*, and the relay instances divide the lanes among themselves. An
-//! instance's *pump* polls its lanes for rows that are due.
+//! The relay's pump polls the [lanes](toa_outbox_core::model::lane) of its instance for rows that
+//! are due.
+//!
+//! See the [glossary](toa_outbox_core::glossary) for *instance*.
 
 mod cancel;
 pub(super) mod commit;

@@ -1,7 +1,8 @@
 //! [`SqlOutbox`], which writes events in the caller's sqlx transaction.
 //!
-//! The *registry* is the database's record of its outboxes and their sinks. A *writer* is an outbox
-//! without a relay: it only inserts rows, which another process delivers.
+//! A *writer* is an outbox without a relay: it only inserts rows, which another process delivers.
+//!
+//! See the [glossary](toa_outbox_core::glossary) for *registry*.
 
 mod inbox;
 

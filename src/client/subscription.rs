@@ -239,8 +239,7 @@ impl Broadcaster {
     ///
     /// Skips rows and labels that fail to decode or render. The relay reports those.
     fn broadcast(&self, inserted: &Insert) {
-        // `remaining` holds the routes on which the row is outstanding. A route connects one
-        // pattern of event names, or one label of entity changes (such as `created`), to one sink.
+        // `remaining` holds the routes on which the row is outstanding.
         let Ok((row, remaining)) = &inserted.row else {
             return;
         };

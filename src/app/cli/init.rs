@@ -1,9 +1,10 @@
 //! The `init` command.
 //!
-//! An outbox is *declared* by a `[[component]]` in the configuration, or else *discovered* in the
-//! database. Besides its table, it has a name such as `shop.orders`. Its *manifest* in the
-//! *registry* stores that name, its retention and its format version. With `--from`, a *copy
-//! trigger* copies each insert into an existing SQL table to the outbox.
+//! An outbox, whether a `[[component]]` declares it or it is discovered, gets a table and a
+//! manifest. With `--from`, a *copy trigger* copies each insert into an existing SQL table to the
+//! outbox.
+//!
+//! See the [glossary](toa_outbox_core::glossary) for *declared*, *discovered* and *manifest*.
 
 mod from;
 mod moved;

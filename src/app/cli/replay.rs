@@ -1,7 +1,8 @@
 //! The `replay` and `discard` commands.
 //!
-//! A replay has deliveries sent again, and a discard gives up on them. A `Plan` selects all of them
-//! before it changes any. A *canary* is a first row that must be delivered before the rest follow.
+//! A [`Plan`] selects all deliveries before it changes any.
+//!
+//! See the [glossary](toa_outbox_core::glossary) for *canary*.
 
 use std::{process::ExitCode, time::Duration};
 

@@ -1,8 +1,8 @@
 //! The `list` and `show` commands.
 //!
-//! A *route* is one event label or name pattern of one sink. A row is *published* once no route is
-//! outstanding, and gets its `published_at` once it may expire. A *parked* delivery waits for an
-//! earlier row of its key.
+//! A row gets its `published_at` once no delivery is outstanding and the row may expire.
+//!
+//! See the [glossary](toa_outbox_core::glossary) for *route*, *outstanding* and *parked*.
 
 use clap::Args;
 use toa_outbox_core::{

@@ -1,9 +1,10 @@
 //! The `[[component]]` and `[[component.label]]` tables.
 //!
-//! A *component* is the owner of one outbox. A *label* is a name under which its entity changes are
-//! published: a built-in one such as `created`, or a custom one with a condition and a payload.
+//! A label is either built in, such as `created`, or custom, with a condition and a payload.
 //! *Entity fields* name an entity's id, version and deletion marker. A component with `toa_events`
 //! is *taken over* from the Toa framework, and must keep publishing the same events.
+//!
+//! See the [glossary](toa_outbox_core::glossary) for *component* and *label*.
 
 use std::collections::HashSet;
 

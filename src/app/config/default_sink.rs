@@ -3,7 +3,7 @@
 //! A service may use it although this configuration has no broker, or no sink at all.
 //!
 //! The default sink is the RabbitMQ sink named `amqp`. The *assumed* sink stands in for it, with
-//! default settings and no broker. A *probe* is a test result that `check` reports.
+//! default settings and no broker.
 
 use std::{collections::HashMap, path::PathBuf};
 

@@ -2,8 +2,8 @@
 //! `amqp` setting stands for.
 //!
 //! A sink's *kind* is its type, such as `amqp` or `http`, and has keys of its own. Its *target* is
-//! the result of loading those keys, and can start the sink. The *default sink* is the RabbitMQ
-//! sink named `amqp`.
+//! the result of loading those keys, and can start the sink. The `amqp` setting configures the
+//! [default sink](super::default_sink).
 
 use std::{sync::Arc, time::Duration};
 

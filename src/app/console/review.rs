@@ -124,8 +124,7 @@ impl View for Review {
             } @else if session.can_write {
                 form.card method="post" action="/actions" {
                     (session.action_inputs(self.hidden_params().iter()))
-                    // These two can release many messages, so offer safeguards such as a canary: a
-                    // trial message that must be delivered before the rest are sent.
+                    // These two can release many messages, so offer safeguards such as a canary.
                     @if matches!(kind, ActionKind::Replay | ActionKind::Resume) { (self.limit_inputs()) }
                     button.primary.danger[kind == ActionKind::Discard] { (wording.button) }
                     " " a.button href=(session.referer.as_deref().unwrap_or("/failures")) { "Cancel" }

@@ -1,7 +1,8 @@
 //! The row detail page: the timeline of each delivery, the event and its messages.
 //!
-//! A *delivery* is the row's event on its way to one sink. A named event has one delivery per sink.
-//! An entity change has one per sink and *label*, such as `created`.
+//! A named event has one delivery per sink, and an entity change has one per sink and label.
+//!
+//! See the [glossary](toa_outbox_core::glossary) for *delivery* and *label*.
 
 use std::fmt::Display;
 

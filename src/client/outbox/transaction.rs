@@ -1,7 +1,7 @@
 //! Transactions that commit application writes together with outbox rows.
 //!
-//! An outbox on a standalone server is *inline*: it has no transactions and stores no rows, so it
-//! publishes the events directly once the body has returned.
+//! An [inline](super) outbox has no transactions, so it publishes the events once the body has
+//! returned.
 
 use std::{fmt, sync::Arc, time::Duration};
 

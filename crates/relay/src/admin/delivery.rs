@@ -1,7 +1,6 @@
 //! The state of one event on one sink, as operators see it.
 //!
-//! A *route* leads from an outbox to one sink. It has either a *label*, the name under which an
-//! entity change is published if it meets the label's condition, or a pattern of event names.
+//! See the [glossary](toa_outbox_core::glossary) for *route*, *matcher* and *label*.
 
 use std::time::SystemTime;
 

@@ -1,8 +1,6 @@
 //! One row with its payload, its deliveries and their messages.
 //!
-//! An event is either *named* by its writer, or a *change* of an entity. A *route* leads to one
-//! sink, and has a pattern of event names or a label for changes, such as `created`. The *registry*
-//! stores the routes, and the *membership* lists the running relays.
+//! See the [glossary](toa_outbox_core::glossary) for *route*, *label*, *partition* and *registry*.
 
 use std::{cmp::Reverse, collections::BTreeSet};
 
@@ -319,8 +317,6 @@ fn add_delivery(deliveries: &mut Vec<(Delivery, Rendered)>, new: (Delivery, Rend
 }
 
 /// Returns the pause or health issue that affects a delivery's sink or partition.
-///
-/// A partition is a part of a sink that fails independently, such as an exchange.
 fn find_issue(
     delivery: &Delivery,
     rendered: &Rendered,

@@ -1,7 +1,6 @@
 //! Renders the messages of a row without sending them.
 //!
-//! A *route* leads to one sink. Its *label* is a pattern of event names, or the name under which an
-//! entity change is published, such as `created`.
+//! See the [glossary](toa_outbox_core::glossary) for *route*, *matcher* and *label*.
 
 use std::sync::Arc;
 

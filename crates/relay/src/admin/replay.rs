@@ -1,9 +1,10 @@
 //! Plans a replay or a discard. Either only changes stored state; relays do the sending.
 //!
-//! A *replay* has deliveries sent again, and a *discard* gives up on them. A plan has an *item* for
-//! each selected row, with a *step* (the change to make) for each selected route. A *route* is one
-//! event label or name pattern of one sink. The *registry* stores the routes, and the *membership*
-//! lists the running relays. To *retry a sink* is to end the backoff of the sink as a whole.
+//! A replay has deliveries sent again, and a discard gives up on them. A plan has an *item* for
+//! each selected row, with a [step](steps) for each selected route. To *retry a sink* is to end the
+//! backoff of the sink as a whole.
+//!
+//! See the [glossary](toa_outbox_core::glossary) for *route* and *registry*.
 
 mod apply;
 mod hold;

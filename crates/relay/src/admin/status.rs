@@ -1,10 +1,10 @@
 //! The backlog of each outbox, the instances that own its lanes, and the observations that are
 //! cheap enough for every health report.
 //!
-//! *Observations* are the facts from which `assess` derives the health report. The *registry*
-//! stores the *routes* of each outbox: one per sink and event label or name pattern. The
-//! *membership* has a *group* for each sink, whose *members* are the relay instances that share its
-//! lanes. A field that ends in `_more` says that a count is only a lower bound.
+//! The health report is [derived](crate::health::assess) from those observations. A field that ends
+//! in `_more` says that a count is only a lower bound.
+//!
+//! See the [glossary](toa_outbox_core::glossary) for *registry*, *route* and *group*.
 
 use std::collections::BTreeMap;
 

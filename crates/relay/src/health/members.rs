@@ -1,8 +1,6 @@
 //! Issues of the instances and their groups.
 //!
-//! The instances that deliver to a sink form its *group*, and divide the lanes among themselves.
-//! Each change to the group starts a new *epoch*, which all members must acknowledge before any of
-//! them owns a lane.
+//! See the [glossary](toa_outbox_core::glossary) for *group* and *epoch*.
 
 use std::time::Duration;
 

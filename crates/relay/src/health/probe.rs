@@ -1,6 +1,6 @@
 //! Observations that only operator commands make, because they are slow or need a configuration.
 //!
-//! A *probe* is the result of one such check, such as connecting to a broker.
+//! A [`Probe`] is the result of one such check, such as connecting to a broker.
 
 use toa_outbox_core::{
     error::Error,

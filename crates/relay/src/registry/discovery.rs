@@ -136,7 +136,7 @@ impl Candidate {
     /// schema of an outbox.
     ///
     /// `skip_reason` is set if it is not a usable outbox. `sidecar_skip_reason` is also set if the
-    /// service that writes the outbox relays it itself (it is *embedded*), or if it was never used.
+    /// outbox is [embedded](super::snapshot), or was never used.
     fn new(
         component: Component,
         contents: SampledContents,

@@ -10,10 +10,8 @@
 //!   relays expire nothing in it until it is *adopted*: by `init --retention`, or by a relay that
 //!   declares it and has a `retention`.
 //!
-//! A *component name*, such as `shop.orders`, prefixes the names of an outbox's events. A relay
-//! either *declares* a component in its configuration, or *discovers* the table and derives a name
-//! from it. A discovering sink picks events by name with *selectors*, each of which yields *routes*
-//! from the matching outboxes to the sink.
+//! See the [glossary](toa_outbox_core::glossary) for *manifest*, *component*, *declared*,
+//! *discovered* and *selector*.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 

@@ -6,9 +6,9 @@
 //! 2. Otherwise it has the routes that its selectors yield, unless the outbox is embedded or a
 //!    tombstone masks them.
 //!
-//! A *selector* is a pattern of event names that a sink registers for all discovered outboxes. An
-//! outbox is *embedded* if the service that writes it also relays it. A *tombstone* records that an
-//! operator removed a route.
+//! An outbox is *embedded* if the service that writes it also relays it.
+//!
+//! See the [glossary](toa_outbox_core::glossary) for *route*, *selector* and *tombstone*.
 
 use std::{
     borrow::Cow,

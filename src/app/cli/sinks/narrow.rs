@@ -1,11 +1,10 @@
 //! The `sinks narrow` command.
 //!
 //! The registry only ever adds to what a sink receives. After the sink's `events` setting is
-//! reduced, this command unregisters the rest.
+//! reduced, this command unregisters what it no longer selects.
 //!
-//! A *route* is one event label or name pattern from an outbox to a sink. A relay either *declares*
-//! an outbox and registers its routes, or *discovers* outboxes and registers a *selector*: its
-//! `events` setting, from which the routes of every discovered outbox are derived.
+//! See the [glossary](toa_outbox_core::glossary) for *route*, *selector*, *declared*, *discovered*
+//! and *tombstone*.
 
 use std::collections::BTreeSet;
 
@@ -142,9 +141,9 @@ async fn plan(
     // without the stale ones.
     let discovering = RegistrationId::new(None, name);
     let narrowed = snapshot.without(&discovering, &selectors);
-    // Removing a discovered route leaves a tombstone: a marker that stops the selectors listed in
-    // the route's record from deriving that route again. The live selector must stay in effect, so
-    // take the records from `former`, a copy of the registry without it.
+    // Removing a discovered route leaves a tombstone, which stops the selectors listed in the
+    // route's record from deriving that route again. The live selector must stay in effect, so take
+    // the records from `former`, a copy of the registry without it.
     let former = snapshot.without(&discovering, live.cloned().as_slice());
 
     let mut removals = Vec::new();

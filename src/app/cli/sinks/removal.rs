@@ -1,9 +1,8 @@
 //! What `sinks remove` and `sinks narrow` share: counting, unregistering and cancelling deliveries.
 //!
-//! A *route* is one event label or name pattern from an outbox to a sink. It is either *declared*
-//! by a relay, or *discovered*: derived from a *selector*, the `events` that a sink wants from
-//! every outbox. A declaration overrides the selectors. A *tombstone* records that a route was
-//! removed.
+//! A route is either declared or derived from a selector. A declaration overrides the selectors.
+//!
+//! See the [glossary](toa_outbox_core::glossary) for *route*, *selector* and *tombstone*.
 
 use std::collections::HashSet;
 

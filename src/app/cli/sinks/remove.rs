@@ -1,8 +1,7 @@
 //! The `sinks remove` command.
 //!
-//! A *route* is one event label or name pattern from an outbox to a sink. A relay either *declares*
-//! an outbox and registers its routes, or *discovers* outboxes and registers a *selector*: its
-//! `events` setting, from which the routes of every undeclared outbox are derived.
+//! See the [glossary](toa_outbox_core::glossary) for *route*, *selector*, *declared* and
+//! *discovered*.
 
 use std::collections::BTreeSet;
 

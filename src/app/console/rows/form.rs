@@ -135,7 +135,6 @@ impl SearchForm {
                 @if let Some(reason) = param("reason") {
                     label.wide { "Reason" input name="reason" value=(reason); }
                 }
-                // A partition is a part of a sink that fails independently, such as an exchange.
                 @if let Some(partition) = param("partition") {
                     label { "Exchange" input name="partition" value=(partition); }
                 }

@@ -1,7 +1,7 @@
 //! Applies a [`Plan`] batch by batch within its limits, and records approvals and audit log
 //! entries.
 //!
-//! A *canary* is the first replayed row, which must be delivered before any other is replayed.
+//! See the [glossary](toa_outbox_core::glossary) for *canary*.
 
 use std::{
     collections::HashMap,

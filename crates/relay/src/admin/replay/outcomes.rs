@@ -110,8 +110,6 @@ impl Outcomes {
 
 /// Waits until the replayed deliveries of `item` are delivered, or `stop` is cancelled. Fails if
 /// one is dead-lettered or skipped, or after `timeout`.
-///
-/// The canary is the first row of a replay, which tests the sink before the other rows follow.
 pub(super) async fn await_canary(
     store: &StoreRef,
     item: &PlanItem,

@@ -1,13 +1,14 @@
 //! Decides what a replay or a discard does to each delivery of a row.
 //!
-//! A *route* is one event label or name pattern of one sink, and a *delivery* is a row on one
-//! route. A delivery is *unattempted* while no relay has recorded anything in its row. It is
-//! *unconfirmed* if something other than a relay marked the row as finished, so that it may never
-//! have been sent. `Terms` has the names of the options that error messages mention.
+//! A delivery is *unattempted* while no relay has recorded anything in its row. It is *unconfirmed*
+//! if something other than a relay marked the row as finished, so that it may never have been sent.
+//! `Terms` has the names of the options that error messages mention.
 //!
 //! A `Step` is the change to one delivery. In a replay, `Resend` makes a delivered one outstanding
 //! again, and `Unskip` a skipped one. `Dead` and `Unconfirmed` replay or discard a delivery in that
 //! state, depending on the operation. `Skip` changes nothing, and tells the operator why.
+//!
+//! See the [glossary](toa_outbox_core::glossary) for *route* and *delivery*.
 
 use std::{collections::BTreeSet, sync::Arc};
 

@@ -1,6 +1,8 @@
-//! Asks the relays for the *canary* of a paused sink, and waits for its result.
+//! Asks the relays for the canary of a paused sink, and waits for its result.
 //!
-//! The canary is one message, which a relay chooses and sends while the sink stays paused.
+//! A relay chooses the message, and sends it while the sink stays paused.
+//!
+//! See the [glossary](toa_outbox_core::glossary) for *canary*.
 
 use std::time::{Duration, Instant};
 

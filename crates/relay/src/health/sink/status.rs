@@ -1,8 +1,10 @@
 //! What is observed about a sink in one outbox: its registration, its instances and its rows.
 //!
-//! A *route* connects one label or pattern of events to the sink. It is *registered* in the
-//! database, and *served* while a live instance delivers it. A *declared* sink was registered for
-//! this very outbox. Otherwise, a sidecar that *discovers* outboxes has selected it by a pattern.
+//! A registered route is *served* while a live instance delivers it. A sink is registered either
+//! for this very outbox, which a relay declares, or by a selector for all discovered ones.
+//!
+//! See the [glossary](toa_outbox_core::glossary) for *route*, *declared*, *discovered* and
+//! *selector*.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

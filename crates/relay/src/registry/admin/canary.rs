@@ -1,7 +1,9 @@
-//! The *canary* of a paused sink: one message that a relay sends although the pause is in effect.
+//! The canary of a paused sink, which a relay sends although the pause is in effect.
 //!
 //! The request is a part of the pause, so it ends with it, and a relay that does not know canaries
 //! stays paused. Only the command lifts the pause.
+//!
+//! See the [glossary](toa_outbox_core::glossary) for *canary*.
 
 use std::time::Duration;
 

@@ -19,7 +19,7 @@ pub(crate) struct SinkControls {
     /// When an operator last asked the sink to end its backoff.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "Option::is_none")]
     pub(crate) retry_at: Option<DateTime>,
-    /// The end of a *hold*, which stops sending while an operator discards deliveries.
+    /// The end of a discard's [hold](crate::admin::replay::hold).
     #[serde(deserialize_with = "lenient", skip_serializing_if = "Option::is_none")]
     pub(crate) held_until: Option<DateTime>,
 }
