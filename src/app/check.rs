@@ -54,7 +54,7 @@ pub(crate) struct Inspection {
     pub(crate) registry: RegistrySnapshot,
 }
 
-/// Observes what `status` does, and probes the server, the outboxes and the destinations. A
+/// Observes what `status` does, and checks the server, the outboxes and the destinations. A
 /// non-empty `only` restricts this to the named components.
 ///
 /// # Errors
@@ -161,8 +161,8 @@ impl Inspection {
                     let idle = IdleOutboxes::new();
                     self.observed =
                         observe(database, &outboxes.handles, membership, &registry, &idle).await;
-                    // Add probes for skipped outboxes, and for settings that do not fit the
-                    // outboxes.
+                    // Add a `Probe` for each skipped outbox, and for each setting that does not fit
+                    // the outboxes.
                     outboxes.compare(config, &registry, &mut self.observed);
                 }
                 self.registry = registry;
@@ -182,7 +182,7 @@ impl Inspection {
         groups.unwrap_or_default()
     }
 
-    /// Probes one outbox. After an error, the probe holds that error and what was found before it.
+    /// Checks one outbox. After an error, the result holds that error and what was found before it.
     async fn probe_outbox(
         &self,
         database: &DatabaseRef,

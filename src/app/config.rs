@@ -46,7 +46,7 @@ pub(crate) struct Config {
     /// The declaration of each entry in `components`.
     pub(crate) sources: Vec<Source>,
     pub(crate) sinks: Vec<SinkConfig>,
-    /// The labels that the environment lists for each component.
+    /// The events that the environment lists for each component.
     pub(crate) labels: Selector,
     /// Path of the configuration file, if one was read.
     pub(crate) file: Option<String>,

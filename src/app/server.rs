@@ -1,7 +1,7 @@
 //! The HTTP server behind every listener. It limits what a client can make the process hold.
 //!
 //! At the connection limit, a new connection replaces the oldest instead of waiting, so that no
-//! client can keep a probe out. That also ends responses that a client never reads.
+//! client can keep a health check out. That also ends responses that a client never reads.
 
 use std::{collections::VecDeque, convert::Infallible, net::SocketAddr, pin::pin, time::Duration};
 

@@ -297,7 +297,7 @@ impl<D> Builder<D> {
         Ok(())
     }
 
-    /// Fails if `new` matches a label that `consumer` already has a handler for.
+    /// Fails if `new` has a matcher that `consumer` already has a handler for.
     fn check_overlap(&self, new: &HandlerSpec, consumer: &Consumer) -> Result<()> {
         let labels = |pattern: &String| -> HashSet<Arc<str>> {
             let routes = self

@@ -154,8 +154,8 @@ impl InboxMessage for (&str, &str, &str) {
     }
 }
 
-/// Returns `<consumer>/<component>/<label>/<row id>`. The first three parts contain no slash, and
-/// an unknown component is empty.
+/// Returns `<consumer>/<component>/<event name>/<row id>`. The first three parts contain no slash,
+/// and an unknown component is empty.
 pub(super) fn dedup_key(consumer: &str, message: &impl InboxMessage) -> Result<String> {
     let invalid = |missing| Error::missing_message_id(consumer.to_owned(), missing);
     if consumer.is_empty() || consumer.contains('/') {

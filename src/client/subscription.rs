@@ -237,7 +237,7 @@ impl Broadcaster {
 
     /// Sends the messages of an inserted row to the subscribers whose pattern matches.
     ///
-    /// Skips rows and labels that fail to decode or render. The relay reports those.
+    /// Skips rows and events that fail to decode or render. The relay reports those.
     fn broadcast(&self, inserted: &Insert) {
         // `remaining` holds the routes on which the row is outstanding.
         let Ok((row, remaining)) = &inserted.row else {
@@ -250,7 +250,7 @@ impl Broadcaster {
         }
 
         let subscribers = lock(&self.subscribers);
-        // A label that is routed to several sinks is broadcast once.
+        // An event that is routed to several sinks is broadcast once.
         let mut seen = HashSet::new();
         let routes = self.routes.list.iter();
         for route in routes.filter(|route| remaining.contains(&route.id)) {

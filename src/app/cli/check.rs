@@ -30,7 +30,7 @@ pub(super) async fn run(target: &Target, options: &Options) -> CliResult {
     // Fail at once if a pattern in a sink's `events` can never match.
     check_patterns(&database, &config).await?;
 
-    // Collect probes, which are raw test results. `assess` turns them into passes and issues.
+    // Collect the raw results of the checks. `assess` turns them into passes and issues.
     let mut inspection = inspect(&database, &config, &target.names).await?;
     // Find what would keep `run` from starting: its listen address, and then the database.
     let mut failures: Vec<_> = check_listener(&config).await.into_iter().collect();

@@ -112,7 +112,8 @@ pub(super) async fn run(options: &Options) -> CliResult {
     }
 }
 
-/// Runs the relay until a signal arrives. Serves the console, probes and metrics on `listener`.
+/// Runs the relay until a signal arrives. Serves the console, health checks and metrics on
+/// `listener`.
 pub(super) async fn start(
     config: &Arc<Config>,
     listener: Option<TcpListener>,
@@ -141,7 +142,7 @@ pub(super) async fn start(
     // On each SIGHUP, the sinks read their credential files again.
     spawn(sighup.reload(workers.workers.clone()));
 
-    // The server keeps answering probes until the relay has drained.
+    // The server keeps answering health checks until the relay has drained.
     let shutdown = CancellationToken::new();
     let server = http.map(|http| {
         health::serve(

@@ -93,7 +93,7 @@ impl Config {
         (is_used && checked.all(|sink| sink != DEFAULT_SINK)).then_some(note)
     }
 
-    /// Returns the probes that `check` adds if no sink of the default kind (RabbitMQ) is
+    /// Returns the results that `check` adds if no sink of the default kind (RabbitMQ) is
     /// configured.
     ///
     /// If the default sink may be in use, they report its missing broker as an error. It counts as

@@ -325,7 +325,7 @@ fn dead_letter_cells(item: &RowMatch, dead: &DeadDelivery, session: &Session) ->
         event_name(item.row.name.as_deref()),
         key_cell(&item.row),
         html! { (item.component) },
-        // The label of a named event is its name, which has its own column.
+        // The matcher shown for a named event is its name, which has its own column.
         html! { @if item.row.name.is_some() { (route.sink) } @else { (route) } },
         html! { (relative_time(dead.at)) " " small { (plural(dead.attempt.attempts, "attempt")) } },
         error_cell(&dead.error),

@@ -120,7 +120,8 @@ impl Search {
             .collect();
         let selected = dead_letters.iter().map(|(_, row, _)| row.clone());
         let ids = params.get_all("id").map(str::to_owned).chain(selected);
-        // The filter treats event names and the labels of entity changes, such as `created`, alike.
+        // The filter treats the names of named events and the labels of entity changes, such as
+        // `created`, alike.
         let labels = params.get_all("event").chain(params.get_all("label"));
 
         let filter = RowQuery {
@@ -193,7 +194,7 @@ fn parse_state(text: &str) -> Result<StateFilter, String> {
         .ok_or_else(|| format!("expected {names}"))
 }
 
-/// Parses `<outbox>|<row>|<sink>/<label>`. Malformed input matches no dead letter.
+/// Parses `<outbox>|<row>|<sink>/<matcher>`. Malformed input matches no dead letter.
 fn parse_dead_letter(text: &str) -> (String, String, RouteId) {
     let (outbox, text) = text.split_once('|').unwrap_or_default();
     // A row id can contain both separators, and an event name can contain `|`.

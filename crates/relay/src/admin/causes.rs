@@ -310,7 +310,7 @@ fn is_example(issue: &Issue, failure: &FailureSummary) -> bool {
 /// Describes `failure` as an issue, and removes the `details` that this repeats.
 fn describe_failure(failure: &FailureSummary, details: &mut Vec<&Issue>, only: &[String]) -> Issue {
     let stats = &failure.reason;
-    // The relay's error already gives the advice of this process's own probe.
+    // The relay's error already gives the advice of this process's own check.
     details.retain(|issue| issue.kind != IssueKind::Broker || !stats.error.contains(&issue.remedy));
 
     // An issue that is more than a consequence, such as a pause, knows the better remedy.

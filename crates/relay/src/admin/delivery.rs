@@ -28,11 +28,11 @@ use super::{
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Delivery {
-    /// For a named event, the label is its name.
+    /// For a named event, the event name replaces the matcher.
     #[serde(flatten)]
     #[doc(hidden)]
     pub route: RouteId,
-    /// The stored label of a named event's route: `*` or `*:<pattern>`.
+    /// The stored matcher of a named event's route: `*` or `*:<pattern>`.
     #[serde(rename = "pattern", skip_serializing_if = "Option::is_none")]
     pub(super) route_label: Option<String>,
     #[doc(hidden)]

@@ -186,7 +186,7 @@ fn describe_row(
             Some(name) => {
                 matches_name(route, name) || matches!(summary.state(route), RouteState::Dead(_))
             }
-            // An entity change shows every route that has a label for changes.
+            // An entity change shows every route whose matcher is a label.
             None => route.kind() == row.event.kind(),
         });
 

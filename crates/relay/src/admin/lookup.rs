@@ -51,8 +51,8 @@ pub async fn find_row_id(outboxes: &[OutboxHandle], text: &str) -> Result<Option
 ///
 /// 1. A row id, which is also the AMQP `message_id`.
 /// 2. A percent-encoded row id, as in a webhook's `toa-row`.
-/// 3. A `webhook-id`: `<component>/<label>/<row>`.
-/// 4. The id of a CloudEvent or of an element of a batch: `<row>.<label>`.
+/// 3. A `webhook-id`: `<component>/<event name>/<row>`.
+/// 4. The id of a CloudEvent or of an element of a batch: `<row>.<event name>`.
 ///
 /// Other ids are hashes, which lead to no row: `Nats-Msg-Id`, the deduplication id in SQS and SNS,
 /// the `webhook-id` of a batch, and the id in Toa's envelope.
@@ -74,7 +74,7 @@ fn readings(text: &str) -> Vec<Reading<'_>> {
 fn parse_webhook_id(text: &str) -> Option<Reading<'_>> {
     let (component, rest) = text.split_once('/')?;
     let (label, row) = rest.split_once('/')?;
-    // A component has a dot, which the row in `<row>.<label>` has only in escaped form.
+    // A component has a dot, which the row in `<row>.<event name>` has only in escaped form.
     if !component.contains('.') {
         return None;
     }

@@ -28,7 +28,7 @@ pub struct Preview {
     pub properties: Box<dyn Fn(&Message) -> Value + Send + Sync>,
 }
 
-/// The result of rendering a row for one label.
+/// The result of rendering a row for one route.
 #[derive(Debug)]
 pub enum Rendered {
     Message(Box<RenderedMessage>),
@@ -37,7 +37,7 @@ pub enum Rendered {
     /// The sink's filter is false in the local configuration.
     Filtered,
     Failed(String),
-    /// The label is not in the local configuration.
+    /// The matcher is not in the local configuration.
     Unknown,
     /// Withheld because `console_payloads` is disabled.
     Hidden,
@@ -70,7 +70,7 @@ impl RenderedMessage {
 /// Renders the message that `row` yields on the route `id`, using the local configuration.
 ///
 /// If that route is not configured, uses another pattern of the sink that matches the event, or
-/// else the same label on another sink. A sink that is not configured gets the default format.
+/// else the same matcher on another sink. A sink that is not configured gets the default format.
 ///
 /// The fallbacks exist because `id` comes from the database, and the process that runs this command
 /// may be configured differently from the relay. Returns `Unknown` if no route fits.

@@ -185,7 +185,7 @@ fn known_routes(
         }
     }
 
-    // Until a relay registers, the configuration is the only source of labels.
+    // Until a relay registers, the configuration is the only source of routes.
     if registry.route_ids(outbox.name()).next().is_none() && filter.sink.is_none() {
         for route in &outbox.routes.list {
             add(&route.id, Some(Date(i64::MIN)));

@@ -149,7 +149,7 @@ pub struct OutboxBacklog {
     /// Whether no instance is listed and a group has a format that this version cannot parse.
     #[serde(skip)]
     pub is_incompatible: bool,
-    /// Sorted by sink and instance, unowned lanes last. Instances with different labels can share
+    /// Sorted by sink and instance, unowned lanes last. Instances with different matchers can share
     /// lanes.
     owners: Vec<LaneOwner>,
 }
@@ -199,7 +199,7 @@ pub async fn load_status(
     for (backlog, seen) in backlogs.into_iter().zip(&mut observed.outboxes) {
         match backlog {
             // `report` lists the rows that cannot be decoded, among a sample of the backlog. It
-            // reaches the health report as a probe result.
+            // reaches the health report as a `Probe`.
             Ok((backlog, report)) => {
                 statuses.push(OutboxBacklog::new(
                     seen.name.clone(),
@@ -404,7 +404,7 @@ fn unused_routes(
     let has_changes = kinds.contains(&EventKind::Change) || routes.iter().any(is_custom);
     routes.retain(|route| match route.kind() {
         EventKind::Change => !has_changes,
-        // `NAMED_PREFIX` alone is the label of the catch-all route.
+        // `NAMED_PREFIX` alone is the matcher of the catch-all route.
         EventKind::Named => *route.matcher == *NAMED_PREFIX && kinds == [EventKind::Change],
     });
     routes.into_iter().cloned().collect()

@@ -109,7 +109,7 @@ pub struct UnreadableProbe {
 }
 
 impl Probe {
-    /// Returns how many undeliverable rows the probe has found in `outbox`.
+    /// Returns how many undeliverable rows the check has found in `outbox`.
     pub(super) fn unreadable_rows(&self, outbox: &str) -> u64 {
         let probe = match self {
             Self::Unreadable(probe) => Some(&**probe),
@@ -121,7 +121,7 @@ impl Probe {
             .map_or(0, |probe| probe.report.count())
     }
 
-    /// Adds what the probe has found to `report`, as issues or as passed checks.
+    /// Adds what the check has found to `report`, as issues or as passed checks.
     pub(super) fn assess(&self, report: &mut Report) {
         match self {
             Self::Server {
@@ -295,7 +295,7 @@ fn assess_startup(outboxes: usize, failures: &[StartupFailure], report: &mut Rep
     for failure in failures {
         let kind = failure.kind;
         let outbox = failure.outbox.as_deref();
-        // The outbox's own probe describes a defect of its schema in more detail.
+        // The outbox's own check describes a defect of its schema in more detail.
         if kind == IssueKind::Schema && outbox.is_some_and(|outbox| report.has_error_in(outbox)) {
             continue;
         }

@@ -443,7 +443,7 @@ fn quote_names(names: &BTreeSet<String>) -> String {
     }
 }
 
-/// Returns the sorted, distinct events that the `labels` of routes stand for.
+/// Returns the sorted, distinct events that the matchers of routes stand for.
 fn list_events(labels: &[&String]) -> String {
     let mut events: Vec<_> = labels.iter().map(|label| events_of(label)).collect();
     events.sort_unstable();

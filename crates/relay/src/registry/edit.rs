@@ -29,7 +29,8 @@ type Edit<'a, T> = dyn Fn(&mut Option<Document>, DateTime) -> bson::error::Resul
 
 impl Registry {
     /// Applies `edit` to a document (`None` if it is missing) and the server's time, and stores the
-    /// result. Starts over after a conflict, up to `MAX_RETRIES` times. `operation` labels errors.
+    /// result. Starts over after a conflict, up to `MAX_RETRIES` times. Errors name the
+    /// `operation`.
     ///
     /// An unchanged document is swapped too, because the version that was read may not be durable.
     async fn modify<T>(

@@ -252,8 +252,8 @@ impl Plan<'_> {
             run.started += run.hold.ensure(database, run.stop).await?;
         }
 
-        // Relays do not poll an outbox that rests, and even a discard can revive the deliveries to
-        // other sinks. Tell them first, in case this process dies.
+        // Relays do not poll an idle outbox, and even a discard can revive the deliveries to other
+        // sinks. Tell them first, in case this process dies.
         let outbox = batch[0].outbox;
         let is_recent = |at: &Instant| at.elapsed() < ANNOUNCE_INTERVAL;
         if !run.announced.get(&outbox).is_some_and(is_recent) {

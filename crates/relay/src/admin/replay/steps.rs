@@ -392,8 +392,8 @@ pub(super) fn drop_empty_resends(
         steps.retain(|(route, step)| !step.is_resend() || is_abandoned(route) || !is_empty(route));
     }
 
-    // If the filter names no state, sink or label, and the row has skipped deliveries, replay just
-    // those. `Resend` would give duplicates to the sinks that have received the event.
+    // If the filter names no state, sink or event name, and the row has skipped deliveries, replay
+    // just those. `Resend` would give duplicates to the sinks that have received the event.
     let is_skipped = |step: &Step| matches!(step, Step::Unskip | Step::Unconfirmed);
     if !is_explicit(filter) && steps.iter().any(|(_, step)| is_skipped(step)) {
         steps.retain(|(_, step)| !matches!(step, Step::Resend));

@@ -60,7 +60,7 @@ pub struct SinkStatus {
     pub(crate) scope: Scope,
     /// The patterns of event names and the entity labels that the sink receives, if in use.
     pub events: BTreeSet<String>,
-    /// The labels of the routes that an instance serves.
+    /// The matchers of the routes that an instance serves.
     #[serde(skip)]
     pub(crate) served_routes: Vec<String>,
     pub(crate) since: Date,
@@ -74,7 +74,7 @@ pub struct SinkStatus {
     pub(crate) silent: Vec<String>,
     /// The number of distinct declarations among them. Above 1 during a rolling deploy.
     pub(crate) declarations: usize,
-    /// The labels of the registered routes that no instance serves.
+    /// The matchers of the registered routes that no instance serves.
     pub(crate) orphaned: Vec<String>,
     /// Whether live instances discover outboxes for the sink, but no longer select this one.
     #[serde(skip)]
@@ -336,9 +336,9 @@ fn visible_routes(sink: &SinkRecord, has_entities: bool) -> Vec<RouteId> {
 #[derive(Default)]
 struct Coverage<'a> {
     members: BTreeSet<&'a str>,
-    /// The labels of the routes that an instance serves.
+    /// The matchers of the routes that an instance serves.
     served: Vec<String>,
-    /// The labels of the routes whose events no instance delivers.
+    /// The matchers of the routes whose events no instance delivers.
     orphaned: Vec<String>,
 }
 

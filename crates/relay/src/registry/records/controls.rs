@@ -88,7 +88,7 @@ impl StoredPause {
 /// The request for a [canary](crate::registry::admin::canary), and its progress.
 ///
 /// The operator's command writes `id` and `until`. The relay that claims the request writes
-/// `outbox`, `row` and `label` before it sends, and the rest afterwards.
+/// `outbox`, `row` and `label` (the event name) before it sends, and the other fields afterwards.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct StoredCanary {

@@ -1,6 +1,6 @@
 //! The registration of a sink, for one outbox or for all discovered ones.
 //!
-//! For discovered outboxes, the label of each `route` is a [`Selector`] instead.
+//! For discovered outboxes, the matcher of each `route` is a [`Selector`] instead.
 //!
 //! [`Selector`]: toa_outbox_core::routing::selector::Selector
 
