@@ -47,7 +47,7 @@ pub(crate) struct Config {
     pub(crate) sources: Vec<Source>,
     pub(crate) sinks: Vec<SinkConfig>,
     /// The events that the environment lists for each component.
-    pub(crate) labels: Selector,
+    pub(crate) env_selector: Selector,
     /// Path of the configuration file, if one was read.
     pub(crate) file: Option<String>,
     /// The merged raw values and their origins.
@@ -88,14 +88,18 @@ impl Config {
         let root = Section::root(&layer);
         let process = ProcessConfig::load(&layer)?;
         // The events that `TOA_EVENTS_*` variables select for each component, by default all.
-        let labels = default_selector(&settings);
-        let (components, sources) =
-            component::build_all(&tables.component, &root, &labels, &process.entity_fields)?;
+        let env_selector = default_selector(&settings);
+        let (components, sources) = component::build_all(
+            &tables.component,
+            &root,
+            &env_selector,
+            &process.entity_fields,
+        )?;
 
         Ok(Self {
             process,
             sinks: sinks::build_all(tables.sink, &root, &components, &settings)?,
-            labels,
+            env_selector,
             settings,
             components,
             sources,
@@ -184,7 +188,7 @@ impl Config {
             // Compare the labels that those sinks send with those that `TOA_EVENTS_*` selects. Toa
             // publishes only entity changes, so named events do not matter.
             let sent = build_routes(component, sinks.iter().copied())?.list;
-            let consumed = self.labels.routes(DEFAULT_SINK, component);
+            let consumed = self.env_selector.routes(DEFAULT_SINK, component);
             let unsent: Vec<_> = consumed
                 .iter()
                 .filter(|id| id.kind() == EventKind::Change)

@@ -196,7 +196,7 @@ impl Outboxes {
 
         // Report the `TOA_EVENTS_*` environment variables that name none of these components.
         let components = handles.iter().map(|outbox| &outbox.component);
-        let unused = config.labels.unused_variables(components);
+        let unused = config.env_selector.unused_variables(components);
         observed
             .probes
             .extend(unused.into_iter().map(Probe::UnusedVariable));

@@ -299,16 +299,16 @@ impl<D> Builder<D> {
 
     /// Fails if `new` has a matcher that `consumer` already has a handler for.
     fn check_overlap(&self, new: &HandlerSpec, consumer: &Consumer) -> Result<()> {
-        let labels = |pattern: &String| -> HashSet<Arc<str>> {
+        let matchers = |pattern: &String| -> HashSet<Arc<str>> {
             let routes = self
                 .component
                 .sink_routes(&new.name, slice::from_ref(pattern));
             routes.into_iter().map(|route| route.id.matcher).collect()
         };
 
-        let new_labels = labels(&new.pattern);
+        let new_matchers = matchers(&new.pattern);
         for (existing, _) in &consumer.handlers {
-            if !labels(existing).is_disjoint(&new_labels) {
+            if !matchers(existing).is_disjoint(&new_matchers) {
                 let setting = format!("consumer.{}.pattern", new.name);
                 let problem = format!(
                     "overlaps the pattern {existing:?} of another handler with the same name"

@@ -61,7 +61,7 @@ impl InboxMessage for lapin::BasicProperties {
     }
 
     fn label(&self) -> Option<Cow<'_, str>> {
-        self.kind().as_ref().map(|label| label.as_str().into())
+        self.kind().as_ref().map(|name| name.as_str().into())
     }
 }
 
@@ -168,10 +168,10 @@ pub(super) fn dedup_key(consumer: &str, message: &impl InboxMessage) -> Result<S
         .row_id()
         .filter(|id| !id.is_empty())
         .ok_or_else(|| invalid(MISSING_ROW_ID))?;
-    let label = message
+    let event_name = message
         .label()
-        .filter(|label| !label.is_empty())
+        .filter(|name| !name.is_empty())
         .ok_or_else(|| invalid(MISSING_LABEL))?;
     let component = message.component().unwrap_or_default();
-    Ok(format!("{consumer}/{component}/{label}/{row_id}"))
+    Ok(format!("{consumer}/{component}/{event_name}/{row_id}"))
 }

@@ -166,7 +166,7 @@ impl Observations {
 
     /// Returns `true` if the service that writes and relays the outbox in `table` has shut down,
     /// and left no backlog or scheduled row. Nothing needs a relay until that service starts again.
-    fn is_at_rest(&self, table: &str) -> bool {
+    fn is_stopped_and_drained(&self, table: &str) -> bool {
         let is_drained = self.outbox(table).is_some_and(|outbox| {
             outbox.is_embedded
                 && outbox.unpublished == 0

@@ -26,10 +26,10 @@ pub(super) fn run(options: &Options) -> CliResult {
         let origin = format_plain(&setting["origin"]);
         output.line(format_args!("{key:<20} {value:<40} {origin}"))?;
     }
-    for (variable, labels) in fields(&summary["consumed"]) {
-        let labels = format_plain(labels);
+    for (variable, events) in fields(&summary["consumed"]) {
+        let events = format_plain(events);
         output.line(format_args!(
-            "consumed             {labels:<40} environment: {variable}"
+            "consumed             {events:<40} environment: {variable}"
         ))?;
     }
 
@@ -88,7 +88,7 @@ fn summarize(config: &Config) -> Value {
         "settings": summarize_settings(config),
         "sinks": config.sinks.iter().map(|sink| &sink.summary).collect::<Vec<_>>(),
         "components": components.collect::<Vec<_>>(),
-        "consumed": config.labels,
+        "consumed": config.env_selector,
     })
 }
 

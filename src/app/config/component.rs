@@ -61,13 +61,13 @@ pub(super) struct LabelTable {
 }
 
 /// Builds a component from each `[[component]]` table, and records where it was declared. Fails if
-/// one is invalid, does not fit `labels`, or shares its id or its outbox with another.
+/// one is invalid, does not fit `env_selector`, or shares its id or its outbox with another.
 ///
-/// `labels` has the events that `TOA_EVENTS_*` variables list for each component.
+/// `env_selector` has the events that `TOA_EVENTS_*` variables list for each component.
 pub(super) fn build_all(
     tables: &[ComponentTable],
     root: &Section<'_>,
-    labels: &Selector,
+    env_selector: &Selector,
     default_fields: &EntityFields,
 ) -> Result<(Vec<Component>, Vec<Source>)> {
     let mut ids = HashSet::new();
@@ -91,7 +91,7 @@ pub(super) fn build_all(
         }
         match component
             .validate()
-            .and_then(|()| labels.check_labels(&component))
+            .and_then(|()| env_selector.check_labels(&component))
         {
             // Add the location in the file to the error.
             Err(Error::Component { problem, .. }) => return Err(invalid(&problem)),

@@ -45,7 +45,7 @@ impl Config {
         let assumed = self
             .sinks
             .is_empty()
-            .then_some((DEFAULT_SINK, &self.labels));
+            .then_some((DEFAULT_SINK, &self.env_selector));
         let sinks = self.sinks.iter().map(|sink| (&*sink.name, &sink.selector));
         sinks.chain(assumed)
     }
@@ -82,7 +82,7 @@ impl Config {
     ) -> Option<&'static str> {
         let is_used = if registered.is_empty() {
             self.selectors()
-                .any(|(_, selector)| *selector == self.labels)
+                .any(|(_, selector)| *selector == self.env_selector)
         } else {
             registered
                 .iter()

@@ -212,9 +212,10 @@ mod tests {
         let root = Section::root(&layer);
         let fields = layer.deserialize::<ProcessConfig>()?.entity_fields;
         let tables: Tables = layer.deserialize()?;
-        let labels = default_selector(&settings);
+        let env_selector = default_selector(&settings);
 
-        let (components, _) = component::build_all(&tables.component, &root, &labels, &fields)?;
+        let (components, _) =
+            component::build_all(&tables.component, &root, &env_selector, &fields)?;
         let built = sinks::build_all(tables.sink, &root, &components, &settings)?;
         sinks::validate_files(&built, &layer)
     }

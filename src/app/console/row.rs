@@ -108,13 +108,13 @@ impl RowPage {
 
         // `fields` is the search that selects exactly this delivery. Only a named event has a
         // `name`.
-        let label_param = if row.name.is_some() { "event" } else { "label" };
+        let event_param = if row.name.is_some() { "event" } else { "label" };
         let fields = |action, state| {
             [
                 ("id", self.id.as_str()),
                 ("outbox", row.outbox.selector()),
                 ("sink", &delivery.route.sink),
-                (label_param, &delivery.route.matcher),
+                (event_param, &delivery.route.matcher),
                 ("action", action),
                 ("state", state),
             ]

@@ -122,14 +122,14 @@ impl Search {
         let ids = params.get_all("id").map(str::to_owned).chain(selected);
         // The filter treats the names of named events and the labels of entity changes, such as
         // `created`, alike.
-        let labels = params.get_all("event").chain(params.get_all("label"));
+        let event_names = params.get_all("event").chain(params.get_all("label"));
 
         let filter = RowQuery {
             ids: ids.collect(),
             dead_letters,
             state,
             sink: params.get_owned("sink"),
-            event_names: labels.map(str::to_owned).collect(),
+            event_names: event_names.map(str::to_owned).collect(),
             reason: params.get_owned("reason"),
             partition: params.get_owned("partition"),
             key: params.get_owned("key"),
@@ -198,9 +198,13 @@ fn parse_state(text: &str) -> Result<StateFilter, String> {
 fn parse_dead_letter(text: &str) -> (String, String, RouteId) {
     let (outbox, text) = text.split_once('|').unwrap_or_default();
     // A row id can contain both separators, and an event name can contain `|`.
-    let (text, label) = text.rsplit_once('/').unwrap_or_default();
+    let (text, matcher) = text.rsplit_once('/').unwrap_or_default();
     let (row, sink) = text.rsplit_once('|').unwrap_or_default();
-    (outbox.to_owned(), row.to_owned(), RouteId::new(sink, label))
+    (
+        outbox.to_owned(),
+        row.to_owned(),
+        RouteId::new(sink, matcher),
+    )
 }
 
 #[cfg(test)]

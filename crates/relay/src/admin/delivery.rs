@@ -34,7 +34,7 @@ pub struct Delivery {
     pub route: RouteId,
     /// The stored matcher of a named event's route: `*` or `*:<pattern>`.
     #[serde(rename = "pattern", skip_serializing_if = "Option::is_none")]
-    pub(super) route_label: Option<String>,
+    pub(super) route_matcher: Option<String>,
     #[doc(hidden)]
     pub state: DeliveryState,
     #[serde(flatten)]
@@ -152,7 +152,7 @@ impl Delivery {
     fn new(route: &RouteId, state: DeliveryState, attempt: Attempt, error: Option<&str>) -> Self {
         Self {
             route: route.clone(),
-            route_label: None,
+            route_matcher: None,
             state,
             attempt,
             next_attempt_at: None,

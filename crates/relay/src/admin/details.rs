@@ -211,9 +211,9 @@ fn describe_row(
                 && registration.is_some()
                 && !membership.is_covered(table, &route);
 
-            // Display the event's name, and keep the pattern that it replaces in `route_label`.
+            // Display the event's name, and keep the pattern that it replaces in `route_matcher`.
             delivery.route = summary.display_route(&route);
-            delivery.route_label = (delivery.route != route).then(|| route.matcher.to_string());
+            delivery.route_matcher = (delivery.route != route).then(|| route.matcher.to_string());
             // Several patterns of a sink may match the event. This merges them into one delivery.
             add_delivery(&mut deliveries, (delivery, rendered));
         }

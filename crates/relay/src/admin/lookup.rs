@@ -15,7 +15,7 @@ use super::OutboxHandle;
 struct Reading<'a> {
     row: Cow<'a, str>,
     component: Option<Cow<'a, str>>,
-    label: Option<Cow<'a, str>>,
+    event_name: Option<Cow<'a, str>>,
 }
 
 impl Reading<'_> {
@@ -29,8 +29,8 @@ impl Reading<'_> {
         let rows = outbox.store.summaries(&ids).await?;
         // An entity change has no name, and can have any label.
         Ok(rows.iter().any(|row| {
-            let names = row.name.as_deref().zip(self.label.as_deref());
-            names.is_none_or(|(name, label)| name == label)
+            let names = row.name.as_deref().zip(self.event_name.as_deref());
+            names.is_none_or(|(name, event_name)| name == event_name)
         }))
     }
 }
@@ -73,7 +73,7 @@ fn readings(text: &str) -> Vec<Reading<'_>> {
 
 fn parse_webhook_id(text: &str) -> Option<Reading<'_>> {
     let (component, rest) = text.split_once('/')?;
-    let (label, row) = rest.split_once('/')?;
+    let (event_name, row) = rest.split_once('/')?;
     // A component has a dot, which the row in `<row>.<event name>` has only in escaped form.
     if !component.contains('.') {
         return None;
@@ -82,16 +82,16 @@ fn parse_webhook_id(text: &str) -> Option<Reading<'_>> {
     Some(Reading {
         row: decode(row)?,
         component: Some(decode(component)?),
-        label: Some(decode(label)?),
+        event_name: Some(decode(event_name)?),
     })
 }
 
 fn parse_event_id(text: &str) -> Option<Reading<'_>> {
-    let (_, label) = text.split_once('.')?;
+    let (_, event_name) = text.split_once('.')?;
     Some(Reading {
         row: row_id_of(text)?,
         component: None,
-        label: Some(decode(label)?),
+        event_name: Some(decode(event_name)?),
     })
 }
 
@@ -119,7 +119,7 @@ mod tests {
         let expected = Reading {
             row: "a b/c.d".into(),
             component: Some("shop.orders".into()),
-            label: Some("order.placed".into()),
+            event_name: Some("order.placed".into()),
         };
         let readings = readings(" shop.orders/order.placed/a%20b/c.d\n");
         assert_eq!(readings.last(), Some(&expected));

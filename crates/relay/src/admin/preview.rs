@@ -77,14 +77,14 @@ impl RenderedMessage {
 pub(super) fn render(outbox: &OutboxHandle, row: &Arc<Row>, id: &RouteId) -> Rendered {
     let routes = &outbox.routes.list;
     let exact = routes.iter().find(|route| route.id == *id);
-    let by_label = || routes.iter().find(|route| route.id.matcher == id.matcher);
+    let by_matcher = || routes.iter().find(|route| route.id.matcher == id.matcher);
     let by_name = || {
         let name = row.event.name().filter(|name| matches_name(id, name))?;
         routes
             .iter()
             .find(|route| route.id.sink == id.sink && matches_name(&route.id, name))
     };
-    let Some(route) = exact.or_else(by_name).or_else(by_label) else {
+    let Some(route) = exact.or_else(by_name).or_else(by_matcher) else {
         return Rendered::Unknown;
     };
 

@@ -86,7 +86,7 @@ fn lacks_relay(outbox: &ObservedOutbox, observed: &Observations) -> bool {
         .any(|member| member.routes.is_empty());
     if is_served
         || has_idle_member
-        || observed.is_at_rest(table)
+        || observed.is_stopped_and_drained(table)
         || !membership.parse_errors.is_empty()
     {
         return false;

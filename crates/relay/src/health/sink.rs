@@ -128,7 +128,7 @@ impl SinkStatus {
         } else {
             self.unserved_issue(observed)
         };
-        if self.backlog == 0 && observed.is_at_rest(&self.outbox) {
+        if self.backlog == 0 && observed.is_stopped_and_drained(&self.outbox) {
             issue.severity = Severity::Note;
         } else if self.age() >= ORPHAN_ERROR_AGE {
             let age = format_secs(self.age().as_secs());
@@ -406,11 +406,11 @@ impl SinkStatus {
         // Name only the events that the outbox appears to have, unless that leaves none.
         let orphaned: Vec<_> = self.orphaned.iter().collect();
         let mut used = orphaned.clone();
-        used.retain(|label| self.events.contains(events_of(label)));
+        used.retain(|matcher| self.events.contains(events_of(matcher)));
         let mut events = list_events(if used.is_empty() { &orphaned } else { &used });
 
         // An orphaned pattern may overlap with those that are served.
-        let is_pattern = |label: &&String| label.starts_with(NAMED_PREFIX);
+        let is_pattern = |matcher: &&String| matcher.starts_with(NAMED_PREFIX);
         let served: Vec<_> = self.served_routes.iter().filter(is_pattern).collect();
         if orphaned.iter().any(is_pattern) && !served.is_empty() {
             events += &format!(" (other than {})", list_events(&served));
@@ -444,8 +444,8 @@ fn quote_names(names: &BTreeSet<String>) -> String {
 }
 
 /// Returns the sorted, distinct events that the matchers of routes stand for.
-fn list_events(labels: &[&String]) -> String {
-    let mut events: Vec<_> = labels.iter().map(|label| events_of(label)).collect();
+fn list_events(matchers: &[&String]) -> String {
+    let mut events: Vec<_> = matchers.iter().map(|matcher| events_of(matcher)).collect();
     events.sort_unstable();
     events.dedup();
     events.join(", ")

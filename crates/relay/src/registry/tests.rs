@@ -16,13 +16,13 @@ pub(super) async fn open() -> (Registry, Collection<Document>) {
     (Registry::new(&database), documents)
 }
 
-fn request(label: &str) -> RegistrationRequest {
+fn request(matcher: &str) -> RegistrationRequest {
     RegistrationRequest {
         id: RegistrationId::new(Some("tea_pots_outbox"), "hook"),
         kind: "http",
         order: Order::None,
         grace: None,
-        routes: vec![RouteId::new("hook", label)],
+        routes: vec![RouteId::new("hook", matcher)],
         starts_now: false,
         mandatory: None,
     }

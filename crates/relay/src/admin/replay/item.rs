@@ -110,7 +110,7 @@ mod route_id {
     }
 
     pub(super) fn deserialize<'de, D: Deserializer<'de>>(input: D) -> Result<RouteId, D::Error> {
-        let (sink, label) = <(String, String)>::deserialize(input)?;
-        Ok(RouteId::new(&sink, &label))
+        let (sink, matcher) = <(String, String)>::deserialize(input)?;
+        Ok(RouteId::new(&sink, &matcher))
     }
 }

@@ -21,9 +21,9 @@ pub(crate) fn snapshot(documents: &[Document]) -> RegistrySnapshot {
     snapshot
 }
 
-pub(crate) fn declared(labels: &[&str]) -> Document {
-    let entry = |label| doc! { "route": format!("hook/{label}"), "at": at(10), "since": at(5) };
-    let routes: Vec<_> = labels.iter().map(entry).collect();
+pub(crate) fn declared(matchers: &[&str]) -> Document {
+    let entry = |matcher| doc! { "route": format!("hook/{matcher}"), "at": at(10), "since": at(5) };
+    let routes: Vec<_> = matchers.iter().map(entry).collect();
     doc! { "_id": { "collection": POTS, "sink": "hook" }, "routes": routes }
 }
 
@@ -33,7 +33,7 @@ fn discovered(pattern: &str, registered: i64) -> Document {
     doc! { "_id": { "collection": null, "sink": "hook" }, "routes": [entry] }
 }
 
-fn labels(documents: &[Document], outbox: &str) -> Vec<String> {
+fn matchers(documents: &[Document], outbox: &str) -> Vec<String> {
     let registered = snapshot(documents).registered_routes(outbox, &Routes::default());
     let routes = registered.routes.iter();
     routes
@@ -45,19 +45,22 @@ fn labels(documents: &[Document], outbox: &str) -> Vec<String> {
 fn selector_covers_outboxes_that_the_registry_has_never_seen() {
     let documents = [discovered("*", 10)];
     assert_eq!(
-        labels(&documents, POTS),
+        matchers(&documents, POTS),
         ["created", "updated", "deleted", "*"]
     );
-    assert!(labels(&documents, "tea_pots").is_empty());
+    assert!(matchers(&documents, "tea_pots").is_empty());
 }
 
 #[test]
 fn pattern_matches_only_under_the_stored_name() {
     let selector = discovered("shop.kettles.created", 10);
-    assert!(labels(std::slice::from_ref(&selector), POTS).is_empty());
+    assert!(matchers(std::slice::from_ref(&selector), POTS).is_empty());
     let outbox = doc! { "_id": { "outbox": POTS }, "name": "shop.kettles", "version": 1 };
-    assert!(labels(&[discovered("tea.pots.*", 10), outbox.clone()], POTS).is_empty());
-    assert_eq!(labels(&[selector, outbox], POTS), ["created", "*:created"]);
+    assert!(matchers(&[discovered("tea.pots.*", 10), outbox.clone()], POTS).is_empty());
+    assert_eq!(
+        matchers(&[selector, outbox], POTS),
+        ["created", "*:created"]
+    );
 }
 
 #[test]
@@ -66,15 +69,15 @@ fn broker_selector_applies_event_variables() {
     let route = Selector::Labels(events.into()).to_route("amqp");
     let entry = doc! { "route": route.to_string(), "at": at(10) };
     let documents = [doc! { "_id": { "collection": null, "sink": "amqp" }, "routes": [entry] }];
-    assert_eq!(labels(&documents, POTS), ["deleted", "*"]);
-    assert_eq!(labels(&documents, CUPS).len(), 4);
+    assert_eq!(matchers(&documents, POTS), ["deleted", "*"]);
+    assert_eq!(matchers(&documents, CUPS).len(), 4);
 }
 
 #[test]
 fn declaration_beats_selector_until_it_is_removed() {
     let selector = discovered("*", 10);
     let documents = [selector.clone(), declared(&["boiled"])];
-    assert_eq!(labels(&documents, POTS), ["boiled"]);
+    assert_eq!(matchers(&documents, POTS), ["boiled"]);
     let pots = Component::discovered("tea.pots", POTS).unwrap();
     let local = Routes {
         list: pots.sink_routes(&"hook".into(), &["*".into()]),
@@ -85,7 +88,7 @@ fn declaration_beats_selector_until_it_is_removed() {
     let mut removed = declared(&[]);
     removed.insert("removed", [doc! { "route": "hook/created", "at": at(20) }]);
     let documents = [selector, removed];
-    assert_eq!(labels(&documents, POTS).len(), 4);
+    assert_eq!(matchers(&documents, POTS).len(), 4);
     assert_eq!(snapshot(&documents).served(POTS, &local).iter().count(), 4);
     let records = snapshot(&documents).resolve(POTS);
     assert!(records[0].removed.is_empty(), "the route is in use again");
@@ -96,8 +99,8 @@ fn embedded_outbox_keeps_only_sinks_that_were_active_on_it() {
     let selector = discovered("*", 10);
     let outbox =
         |sink| doc! { "_id": { "outbox": POTS }, "embedded": true, "discoveredBy": [sink] };
-    assert!(labels(&[selector.clone(), outbox("other")], POTS).is_empty());
-    assert_eq!(labels(&[selector, outbox("hook")], POTS).len(), 4);
+    assert!(matchers(&[selector.clone(), outbox("other")], POTS).is_empty());
+    assert_eq!(matchers(&[selector, outbox("hook")], POTS).len(), 4);
 }
 
 #[test]
@@ -108,12 +111,12 @@ fn tombstone_masks_selector_until_it_is_registered_again() {
     let registered_at = |seconds| [discovered("*", seconds), own.clone()];
 
     assert_eq!(
-        labels(&registered_at(10), POTS),
+        matchers(&registered_at(10), POTS),
         ["updated", "deleted", "*"]
     );
-    assert_eq!(labels(&registered_at(10), CUPS).len(), 4);
+    assert_eq!(matchers(&registered_at(10), CUPS).len(), 4);
     // The server's clock may have gone back.
-    assert_eq!(labels(&registered_at(9), POTS).len(), 4);
+    assert_eq!(matchers(&registered_at(9), POTS).len(), 4);
 }
 
 #[test]
@@ -123,8 +126,8 @@ fn damaged_registration_is_an_error() {
     assert!(RegistrySnapshot::default().insert(damaged).is_err());
 }
 
-fn route(label: &str) -> RouteId {
-    RouteId::new("hook", label)
+fn route(matcher: &str) -> RouteId {
+    RouteId::new("hook", matcher)
 }
 
 fn request(outbox: Option<&str>, routes: impl Into<Vec<RouteId>>) -> RegistrationRequest {
@@ -139,10 +142,10 @@ fn request(outbox: Option<&str>, routes: impl Into<Vec<RouteId>>) -> Registratio
     }
 }
 
-/// Declares `labels`, and removes `deleted`.
-fn with_tombstone(labels: &[&str], fields: Document) -> Document {
+/// Declares `matchers`, and removes `deleted`.
+fn with_tombstone(matchers: &[&str], fields: Document) -> Document {
     let tombstone = with(doc! { "route": "hook/deleted", "at": at(20) }, fields);
-    with(declared(labels), doc! { "removed": [tombstone] })
+    with(declared(matchers), doc! { "removed": [tombstone] })
 }
 
 fn other_sink() -> Document {
@@ -192,7 +195,7 @@ fn lookups_cover_declared_recorded_and_included_outboxes() {
 
 #[test]
 fn removed_route_is_listed_until_its_rows_are_cleaned() {
-    let records = |labels, fields| snapshot(&[with_tombstone(labels, fields)]).resolve(POTS);
+    let records = |matchers, fields| snapshot(&[with_tombstone(matchers, fields)]).resolve(POTS);
 
     let partly = &records(&["created"], doc! { "cleaned": false })[0];
     let routes: Vec<_> = partly.all_routes().cloned().collect();
@@ -206,7 +209,7 @@ fn removed_route_is_listed_until_its_rows_are_cleaned() {
 
 #[test]
 fn outbox_needs_rows_until_an_operator_removes_its_sinks() {
-    let needs_rows = |labels| snapshot(&[with_tombstone(labels, doc! {})]).needs_rows(POTS);
+    let needs_rows = |matchers| snapshot(&[with_tombstone(matchers, doc! {})]).needs_rows(POTS);
     assert!(needs_rows(&["created"]) && !needs_rows(&[]));
 }
 
@@ -220,12 +223,12 @@ fn only_sink_has_no_other_beside_it_and_no_removed_route() {
 }
 
 #[test]
-fn routes_differ_by_label_scope_cursor_and_format() {
-    let labels = ["created", "*:created"];
+fn routes_differ_by_matcher_scope_cursor_and_format() {
+    let matchers = ["created", "*:created"];
     let is_same = |documents: &[Document]| {
-        snapshot(&[declared(&labels)]).has_same_routes(&snapshot(documents), POTS)
+        snapshot(&[declared(&matchers)]).has_same_routes(&snapshot(documents), POTS)
     };
-    let ordered = |order: &str| with(declared(&labels), doc! { "order": order });
+    let ordered = |order: &str| with(declared(&matchers), doc! { "order": order });
 
     assert!(is_same(&[ordered("key")]));
     assert!(!is_same(&[ordered("commit")]));
