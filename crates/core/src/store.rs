@@ -106,14 +106,14 @@ pub trait Store: Backlog + InheritedRows + Inspector + Schema {
         self.find_due(lanes, None, limit).await
     }
 
-    /// Returns the rows in `lanes` with a delivery to `sink`, under one of `labels`, that is due at
-    /// `now`. Deliveries under other labels are not scanned. A row may appear once per label.
+    /// Returns the rows in `lanes` with a delivery to `sink`, under one of `matchers`, that is due at
+    /// `now`. Deliveries under other matchers are not scanned. A row may appear once per matcher.
     ///
     /// Omits the deliveries that the sink's `order` schedules itself; see [`Order::is_due`].
     async fn find_due_for_sink(
         &self,
         sink: &str,
-        labels: &[&str],
+        matchers: &[&str],
         order: Order,
         now: i64,
         lanes: &[u8],
@@ -131,25 +131,25 @@ pub trait Store: Backlog + InheritedRows + Inspector + Schema {
     async fn first_ids(&self, class: RowClass<'_>) -> Result<Vec<StoredId>>;
 
     /// Returns up to `limit` rows of `keys` with numbers above `after` that are new, or outstanding
-    /// for `sink` under one of `labels`, sorted by key and number. Replays do not count.
+    /// for `sink` under one of `matchers`, sorted by key and number. Replays do not count.
     ///
     /// Must read one snapshot. An ordinary read could return a row without its predecessor, if that
     /// is committed or routed behind the position of the scan.
     async fn find_sequenced(
         &self,
         sink: &str,
-        labels: &[&str],
+        matchers: &[&str],
         keys: &[Arc<str>],
         after: i64,
         limit: u32,
     ) -> Result<Box<dyn RowCursor>>;
 
     /// Returns the first row and the lane of some keys after `after` that have a delivery to `sink`
-    /// under one of `labels`, sorted by key. Returns nothing if there are no more keys.
+    /// under one of `matchers`, sorted by key. Returns nothing if there are no more keys.
     async fn scan_keys(
         &self,
         sink: &str,
-        labels: &[&str],
+        matchers: &[&str],
         after: &str,
     ) -> Result<Vec<(Sequence, Option<u8>)>>;
 

@@ -83,7 +83,7 @@ impl Store for MongoStore {
     async fn find_due_for_sink(
         &self,
         sink: &str,
-        labels: &[&str],
+        matchers: &[&str],
         order: Order,
         now: i64,
         lanes: &[u8],
@@ -96,7 +96,7 @@ impl Store for MongoStore {
             .map(|time| doc! { "nextAttemptAt": time })
             .collect();
         due.push(doc! { "nextAttemptAt": { "$lte": now } });
-        let delivery = doc! { "sink": sink, "label": { "$in": labels }, "$or": due };
+        let delivery = doc! { "sink": sink, "label": { "$in": matchers }, "$or": due };
 
         let filter = doc! {
             "published": false,
@@ -172,14 +172,14 @@ impl Store for MongoStore {
     }
 
     /// Returns up to `limit` rows of `keys` with numbers above `after`, sorted by key and number.
-    /// Each is new, or outstanding for `sink` under one of `labels`.
+    /// Each is new, or outstanding for `sink` under one of `matchers`.
     ///
     /// Reads one snapshot, because an ordinary scan could return a row without its predecessor, if
     /// that is committed or updated behind the position of the scan.
     async fn find_sequenced(
         &self,
         sink: &str,
-        labels: &[&str],
+        matchers: &[&str],
         keys: &[Arc<str>],
         after: i64,
         limit: u32,
@@ -192,7 +192,7 @@ impl Store for MongoStore {
         let mut new = self.exclude_toa_managed(is_sequenced(doc! { "$in": keys }, after));
         let mut routed = new.clone();
         new.insert("deliveries.sink", bson::Bson::Null);
-        routed.insert("deliveries", has_delivery(sink, labels));
+        routed.insert("deliveries", has_delivery(sink, matchers));
         let filter = doc! { "$or": [new, routed] };
 
         let query = with_hint(Some(ddl::KEYS_INDEX), |hint| {
@@ -212,12 +212,12 @@ impl Store for MongoStore {
     async fn scan_keys(
         &self,
         sink: &str,
-        labels: &[&str],
+        matchers: &[&str],
         after: &str,
     ) -> Result<Vec<(Sequence, Option<u8>)>> {
         let collection = &self.rows();
         let mut filter = self.exclude_toa_managed(is_sequenced(doc! { "$gt": after }, 0));
-        filter.insert("deliveries", has_delivery(sink, labels));
+        filter.insert("deliveries", has_delivery(sink, matchers));
 
         let query = with_hint(Some(ddl::KEYS_INDEX), |hint| {
             collection
@@ -262,7 +262,7 @@ fn is_sequenced(mut key: Document, after: i64) -> Document {
     doc! { "published": false, "key": key, "seq": { "$gt": after }, "notBefore": null }
 }
 
-fn has_delivery(sink: &str, labels: &[&str]) -> Document {
+fn has_delivery(sink: &str, matchers: &[&str]) -> Document {
     let not_replayed = doc! { "$not": { "$gt": 0 } };
-    doc! { "$elemMatch": { "sink": sink, "label": { "$in": labels }, "replays": not_replayed } }
+    doc! { "$elemMatch": { "sink": sink, "label": { "$in": matchers }, "replays": not_replayed } }
 }

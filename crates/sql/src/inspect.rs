@@ -45,8 +45,8 @@ impl Table {
     async fn outstanding_routes(&self) -> Result<Vec<RouteId>> {
         let mut routes = Vec::new();
         for sink in self.distinct("sink", None).await? {
-            let labels = self.distinct("label", Some(&sink)).await?;
-            routes.extend(labels.iter().map(|label| RouteId::new(&sink, label)));
+            let matchers = self.distinct("label", Some(&sink)).await?;
+            routes.extend(matchers.iter().map(|matcher| RouteId::new(&sink, matcher)));
         }
         Ok(routes)
     }

@@ -62,7 +62,7 @@ impl Table {
         columns: &str,
         source: &str,
         sink: &str,
-        labels: &[&str],
+        matchers: &[&str],
         condition: &str,
         params: &mut Params,
     ) -> String {
@@ -70,7 +70,7 @@ impl Table {
             "SELECT msg_key, seq, {columns} FROM {source} WHERE seq IS NOT NULL AND sink = {} \
              AND {condition} AND label IN ({}) AND {} ORDER BY msg_key, seq",
             params.bind(sink),
-            params.bind_all(labels),
+            params.bind_all(matchers),
             self.is_live(),
         )
     }
@@ -98,12 +98,12 @@ fn in_lanes(lanes: &[u8]) -> String {
     }
 }
 
-/// Returns those of `labels` that a table can have deliveries for.
-fn named<'a>(labels: &[&'a str]) -> Vec<&'a str> {
-    labels
+/// Returns those of `matchers` that a table can have deliveries for.
+fn named<'a>(matchers: &[&'a str]) -> Vec<&'a str> {
+    matchers
         .iter()
         .copied()
-        .filter(|label| label.starts_with(NAMED_PREFIX))
+        .filter(|matcher| matcher.starts_with(NAMED_PREFIX))
         .collect()
 }
 
@@ -189,12 +189,12 @@ impl Store for Table {
         self.find_due(lanes, None, limit).await
     }
 
-    /// Returns the routed rows in `lanes` with a delivery to `sink`, under one of `labels`, that is
-    /// due at `now`. One statement lists a share of each label, so that none starves the others.
+    /// Returns the routed rows in `lanes` with a delivery to `sink`, under one of `matchers`, that is
+    /// due at `now`. One statement lists a share of each matcher, so that none starves the others.
     async fn find_due_for_sink(
         &self,
         sink: &str,
-        labels: &[&str],
+        matchers: &[&str],
         order: Order,
         now: i64,
         lanes: &[u8],
@@ -209,25 +209,25 @@ impl Store for Table {
             0
         };
         // SQL outboxes have only named events, so drop the labels of entity changes.
-        let labels = named(labels);
+        let matchers = named(matchers);
 
         // Find each route's low-water mark, for all lanes and only the deliveries that have a time.
-        let surveys: Vec<_> = labels
+        let surveys: Vec<_> = matchers
             .iter()
-            .map(|label| self.marked_routed(self.scan_route(sink, label).starting_at(0)))
+            .map(|matcher| self.marked_routed(self.scan_route(sink, matcher).starting_at(0)))
             .collect();
         let ranges = try_join_all(surveys).await?;
 
         let mut scans = Vec::new();
         let mut params = Params::default();
         let sink = params.bind(sink);
-        for (label, mut range) in labels.into_iter().zip(ranges) {
+        for (matcher, mut range) in matchers.into_iter().zip(ranges) {
             // The mark must not hide the deliveries without a time.
             if let Some(mark) = &mut range.mark {
                 mark.stragglers.insert(UNSCHEDULED);
             }
 
-            let is_route = format!("sink = {sink} AND label = {}", params.bind(label));
+            let is_route = format!("sink = {sink} AND label = {}", params.bind(matcher));
             let route = self.scan_outstanding(&in_lanes(lanes)).and(is_route);
             let due = route.clone().with_mark(range.mark);
             scans.push(due.starting_at(earliest).and_time("<=", now));
@@ -275,33 +275,33 @@ impl Store for Table {
     }
 
     /// Returns up to `limit` rows of `keys` whose numbers are above `after`, sorted by key and
-    /// number. They are new, or outstanding for `sink` under one of `labels`.
+    /// number. They are new, or outstanding for `sink` under one of `matchers`.
     ///
     /// Lists the routed and the new rows in one statement, so that a row cannot be missed as it
     /// moves from new to routed.
     async fn find_sequenced(
         &self,
         sink: &str,
-        labels: &[&str],
+        matchers: &[&str],
         keys: &[Arc<str>],
         after: i64,
         limit: u32,
     ) -> Result<Box<dyn RowCursor>> {
         let mut params = Params::default();
         // SQL outboxes have only named events, so drop the labels of entity changes.
-        let labels = named(labels);
+        let matchers = named(matchers);
         let keys = format!("msg_key IN ({}) AND seq > {after}", params.bind_all(keys));
         let source = self.dialect().indexed(&self.deliveries(), "by_key");
         let columns = format!("row_id, {} AS bytes", self.lookup("size"));
 
-        // A routed row has up to one entry per label, so that half has a higher limit. Scheduled
+        // A routed row has up to one entry per matcher, so that half has a higher limit. Scheduled
         // rows are outside key order. `seq > 0` repeats the condition of the partial index.
         let sql = format!(
             "SELECT * FROM ({} LIMIT {}) routed UNION ALL SELECT * FROM (\
              SELECT msg_key, seq, id, size AS bytes FROM {} WHERE state = {New} AND seq > 0 \
              AND {keys} AND not_before + 0 IS NULL ORDER BY msg_key, seq LIMIT {limit}) unrouted",
-            self.select_sequenced(&columns, &source, sink, &labels, &keys, &mut params),
-            limit as usize * labels.len(),
+            self.select_sequenced(&columns, &source, sink, &matchers, &keys, &mut params),
+            limit as usize * matchers.len(),
             self.dialect().indexed(&self.name, "by_key"),
         );
 
@@ -326,9 +326,9 @@ impl Store for Table {
         // The rows are read after they were listed, so drop those that were delivered meanwhile,
         // which cannot break the order. An operator's replay is outside key order, and does not
         // count.
-        let routes: Vec<_> = labels
+        let routes: Vec<_> = matchers
             .iter()
-            .map(|label| RouteId::new(sink, label))
+            .map(|matcher| RouteId::new(sink, matcher))
             .collect();
         Ok(Box::new(rows.filter(move |record| {
             codec::is_outstanding(record, |delivery| {
@@ -340,14 +340,14 @@ impl Store for Table {
     async fn scan_keys(
         &self,
         sink: &str,
-        labels: &[&str],
+        matchers: &[&str],
         after: &str,
     ) -> Result<Vec<(Sequence, Option<u8>)>> {
         let source = self.marked_deliveries("by_key").await?;
         let mut params = Params::default();
         let after = format!("msg_key > {}", params.bind(after));
         let lane = self.lookup("lane");
-        let sql = self.select_sequenced(&lane, &source, sink, labels, &after, &mut params);
+        let sql = self.select_sequenced(&lane, &source, sink, matchers, &after, &mut params);
         let sql = format!("{sql} LIMIT {KEY_PAGE_SIZE}");
 
         let records = self

@@ -57,8 +57,8 @@ pub(crate) fn covers_route(route: &str, other: &str) -> bool {
         return false;
     };
 
-    let label = |rest: &str| RouteId::new("", &format!("*{rest}"));
-    sink == other_sink && covers(&label(wide), &label(narrow))
+    let route_id = |rest: &str| RouteId::new("", &format!("*{rest}"));
+    sink == other_sink && covers(&route_id(wide), &route_id(narrow))
 }
 
 /// Returns the name under which a member lists its declaration of an outbox among its routes. It

@@ -17,10 +17,10 @@ pub struct RouteId {
 }
 
 impl RouteId {
-    pub fn new(sink: &str, label: &str) -> Self {
+    pub fn new(sink: &str, matcher: &str) -> Self {
         Self {
             sink: sink.into(),
-            matcher: label.into(),
+            matcher: matcher.into(),
         }
     }
 
@@ -46,19 +46,19 @@ impl RouteId {
         i32::from_be_bytes([a, b, c, d])
     }
 
-    /// Parses `<sink>/<label>`. Sink names cannot contain a slash.
+    /// Parses `<sink>/<matcher>`. Sink names cannot contain a slash.
     pub fn parse(text: &str) -> Option<Self> {
-        let (sink, label) = text.split_once('/')?;
-        Some(Self::new(sink, label))
+        let (sink, matcher) = text.split_once('/')?;
+        Some(Self::new(sink, matcher))
     }
 }
 
-/// Returns the events that a route's `label` stands for: a pattern of names, or an entity label.
-pub fn events_of(label: &str) -> &str {
-    label
+/// Returns the events that a route's `matcher` stands for: a pattern of names, or a label.
+pub fn events_of(matcher: &str) -> &str {
+    matcher
         .strip_prefix(NAMED_PREFIX)
         .and_then(|rest| rest.strip_prefix(':'))
-        .unwrap_or(label)
+        .unwrap_or(matcher)
 }
 
 /// Removes the `unused` routes from a list that is displayed, unless that would leave none.

@@ -125,7 +125,7 @@ impl Waiting<'_> {
             && entry.waits_in() == Some(self.partition)
             && self
                 .matcher
-                .is_none_or(|label| *entry.route.matcher == *label)
+                .is_none_or(|matcher| *entry.route.matcher == *matcher)
     }
 }
 

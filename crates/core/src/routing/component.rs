@@ -442,11 +442,11 @@ impl Component {
         is_typo.then(|| format!("{id}.{nearest}"))
     }
 
-    fn message_type(&self, label: &str) -> MessageType {
+    fn message_type(&self, matcher: &str) -> MessageType {
         MessageType {
             component: self.id().into(),
             namespace_len: self.namespace.len(),
-            event_name: label.into(),
+            event_name: matcher.into(),
             entity_fields: self.entity_fields.clone(),
             was_taken_over: self.was_taken_over,
         }
@@ -612,7 +612,7 @@ mod tests {
 
     #[test]
     fn listed_name_selects_label_and_named_event() {
-        let labels = |list: &str| -> Vec<String> {
+        let matchers = |list: &str| -> Vec<String> {
             let names: Vec<_> = list.split(' ').map(str::to_owned).collect();
             let routes = label_routes(&pots(), Some(&names)).unwrap().list;
             routes
@@ -620,9 +620,9 @@ mod tests {
                 .map(|route| route.id.matcher.to_string())
                 .collect()
         };
-        assert_eq!(labels("placed placed"), ["*:placed"]);
+        assert_eq!(matchers("placed placed"), ["*:placed"]);
         assert_eq!(
-            labels("placed created"),
+            matchers("placed created"),
             ["created", "*:created", "*:placed"]
         );
     }
@@ -638,7 +638,7 @@ mod tests {
         }
     }
 
-    fn route_labels(patterns: &[&str]) -> Vec<String> {
+    fn route_matchers(patterns: &[&str]) -> Vec<String> {
         let patterns: Vec<String> = patterns.iter().map(|&pattern| pattern.to_owned()).collect();
         let routes = pots().sink_routes(&"hook".into(), &patterns).into_iter();
         routes.map(|route| route.id.matcher.to_string()).collect()
@@ -648,21 +648,22 @@ mod tests {
     fn sink_routes_follow_patterns() {
         let defaults = ["created", "updated", "deleted"];
         assert_eq!(
-            route_labels(&["tea.pots.*", "x"]),
+            route_matchers(&["tea.pots.*", "x"]),
             [&defaults[..], &["*"]].concat()
         );
         assert_eq!(
-            route_labels(&["*.placed", "tea.cups.*"]),
+            route_matchers(&["*.placed", "tea.cups.*"]),
             ["*:*.placed", "*:placed"]
         );
         let expected = ["created", "*:*.paid", "*:created", "*:paid"];
-        assert_eq!(route_labels(&["tea.pots.created", "*.paid"]), expected);
-        assert_eq!(route_labels(&["tea_pots.*", "created"]), [""; 0]);
+        assert_eq!(route_matchers(&["tea.pots.created", "*.paid"]), expected);
+        assert_eq!(route_matchers(&["tea_pots.*", "created"]), [""; 0]);
     }
 
     #[test]
-    fn route_label_selects_event_names() {
-        let is_match = |label: &str, name: &str| matches_name(&RouteId::new("hook", label), name);
+    fn matcher_selects_event_names() {
+        let is_match =
+            |matcher: &str, name: &str| matches_name(&RouteId::new("hook", matcher), name);
         assert!(is_match("*", "placed"));
         assert!(is_match("*:p*d", "placed"));
         assert!(!is_match("*:paid", "placed"));

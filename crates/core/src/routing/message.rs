@@ -230,9 +230,10 @@ impl Message {
     /// Fails if the payload does not match `T`, or is binary. [`body`](Self::body) has its bytes.
     pub fn payload<T: DeserializeOwned>(&self) -> Result<T, BoxError> {
         self.deserialize().map_err(|error| {
-            let label = self.label();
+            let event_name = self.label();
             let row = self.row_id();
-            format!("failed to deserialize the payload of {label} in row {row}: {error}").into()
+            format!("failed to deserialize the payload of {event_name} in row {row}: {error}")
+                .into()
         })
     }
 
@@ -348,9 +349,9 @@ pub struct MessageType {
 }
 
 impl MessageType {
-    pub(super) fn with_label(&self, label: &Arc<str>) -> Self {
+    pub(super) fn with_event_name(&self, event_name: &Arc<str>) -> Self {
         Self {
-            event_name: label.clone(),
+            event_name: event_name.clone(),
             ..self.clone()
         }
     }

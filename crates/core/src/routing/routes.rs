@@ -195,7 +195,7 @@ impl Route {
             message_type: match event.shared_name() {
                 // A named event uses its own name as the label.
                 None => self.message_type.clone(),
-                Some(name) => Arc::new(self.message_type.with_label(name)),
+                Some(name) => Arc::new(self.message_type.with_event_name(name)),
             },
             address: Address::default(),
             partition: None,

@@ -241,8 +241,8 @@ impl RowSummary {
         let mut row = json!(self);
         for list in ["backlog", "dead", "skipped"] {
             for entry in row[list].as_array_mut().into_iter().flatten() {
-                let label = entry["label"].as_str().unwrap_or_default();
-                if label.starts_with(NAMED_PREFIX) {
+                let matcher = entry["label"].as_str().unwrap_or_default();
+                if matcher.starts_with(NAMED_PREFIX) {
                     let pattern = entry["label"].take();
                     entry["label"] = Value::from(name.as_str());
                     entry["pattern"] = pattern;

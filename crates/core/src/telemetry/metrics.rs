@@ -52,7 +52,7 @@ type Tag = (&'static str, String);
 
 /// Delivery metrics of one component and sink.
 pub struct SinkMetrics {
-    labels: Vec<Option<LabelMetrics>>,
+    labels: Vec<Option<EventCounters>>,
     names: NameMetrics,
     pub deduplicated: Counter,
     completed: Counter,
@@ -67,7 +67,7 @@ pub struct SinkMetrics {
     pub unroutable: Counter,
 }
 
-struct LabelMetrics {
+struct EventCounters {
     published: Counter,
     /// In the order of [`KINDS`].
     failed: [Counter; 4],
@@ -77,8 +77,8 @@ struct LabelMetrics {
 struct NameMetrics {
     tags: [Tag; 2],
     /// Filled in order and never cleared, so looking up a known name takes no lock.
-    slots: Vec<OnceLock<Box<(String, LabelMetrics)>>>,
-    other: OnceLock<LabelMetrics>,
+    slots: Vec<OnceLock<Box<(String, EventCounters)>>>,
+    other: OnceLock<EventCounters>,
 }
 
 impl SinkMetrics {
@@ -91,7 +91,7 @@ impl SinkMetrics {
         let tags = sink_tags(component, sink);
         Self {
             labels: labels
-                .map(|label| Some(LabelMetrics::new(&tags, label?)))
+                .map(|label| Some(EventCounters::new(&tags, label?)))
                 .collect(),
             deduplicated: counter!(DEDUPLICATED, &tags),
             completed: counter!(COMPLETED, &tags),
@@ -109,7 +109,7 @@ impl SinkMetrics {
     }
 
     /// Returns the counters of the event `name`, or those of `route` for an entity change.
-    fn counters(&self, route: usize, name: Option<&str>) -> Option<&LabelMetrics> {
+    fn counters(&self, route: usize, name: Option<&str>) -> Option<&EventCounters> {
         match name {
             Some(name) => Some(self.names.get(name)),
             None => self.labels.get(route)?.as_ref(),
@@ -160,9 +160,9 @@ impl SinkMetrics {
     }
 }
 
-impl LabelMetrics {
-    fn new(sink_tags: &[Tag], label: &str) -> Self {
-        let tags = |extra: &[Tag]| [sink_tags, &[("event", label.to_owned())], extra].concat();
+impl EventCounters {
+    fn new(sink_tags: &[Tag], event_name: &str) -> Self {
+        let tags = |extra: &[Tag]| [sink_tags, &[("event", event_name.to_owned())], extra].concat();
         Self {
             published: counter!(DELIVERED, &tags(&[])),
             failed: KINDS.map(|(_, kind)| counter!(FAILED, &tags(&[("kind", kind.to_owned())]))),
@@ -180,8 +180,8 @@ impl NameMetrics {
     }
 
     /// Returns the counters of `name`. A new name takes the first free slot, if one is left.
-    fn get(&self, name: &str) -> &LabelMetrics {
-        let register = |label: &str| LabelMetrics::new(&self.tags, label);
+    fn get(&self, name: &str) -> &EventCounters {
+        let register = |event_name: &str| EventCounters::new(&self.tags, event_name);
 
         for slot in &self.slots {
             let (owner, counters) =

@@ -11,6 +11,6 @@ pub use headers::{in_trace, inject, writer_context};
 pub fn inject(_: &mut bson::Document) {}
 
 #[cfg(not(feature = "opentelemetry"))]
-pub fn in_trace<F>(_headers: &bson::Document, _label: &str, _row: &str, future: F) -> F {
+pub fn in_trace<F>(_headers: &bson::Document, _event_name: &str, _row: &str, future: F) -> F {
     future
 }

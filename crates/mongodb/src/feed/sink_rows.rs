@@ -154,10 +154,10 @@ impl SinkRows {
     }
 
     pub(super) fn unscheduled_filter(&self, routes: &[RouteId]) -> Document {
-        let labels: Vec<&str> = routes.iter().map(|route| &*route.matcher).collect();
+        let matchers: Vec<&str> = routes.iter().map(|route| &*route.matcher).collect();
         doc! { "$elemMatch": {
             "sink": &self.sink,
-            "label": { "$in": labels },
+            "label": { "$in": matchers },
             "nextAttemptAt": null,
         } }
     }

@@ -82,7 +82,7 @@ fn read_group(group: &RawDocument, is_dead: bool) -> Option<FailureStats> {
     let error = parse_error(key)?;
 
     let entries = group.get_array("labels").ok()?;
-    let labels = entries.into_iter().filter_map(|entry| {
+    let event_names = entries.into_iter().filter_map(|entry| {
         let entry = entry.ok()?.as_document()?;
         let route = RouteId::new(sink, entry.get_str("label").ok()?);
         let name = entry.get_str("name").ok();
@@ -101,7 +101,7 @@ fn read_group(group: &RawDocument, is_dead: bool) -> Option<FailureStats> {
         is_dead,
         deliveries: codec::get_i64(group, "deliveries")?.unsigned_abs(),
         was_attempted: codec::get_i64(group, "attempts").is_some_and(|attempts| attempts > 0),
-        event_names: labels.collect(),
+        event_names: event_names.collect(),
         has_more_names: group.get_bool("hasMoreLabels").ok()?,
         since: get_date("first"),
         last: get_date("last"),

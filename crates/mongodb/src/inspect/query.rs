@@ -62,10 +62,7 @@ impl Conditions<'_> {
             return None;
         }
         if self.event_names.is_empty()
-            || self
-                .event_names
-                .iter()
-                .any(|label| **label == *route.matcher)
+            || self.event_names.iter().any(|name| **name == *route.matcher)
         {
             return Some(is_carried_by(route));
         }

@@ -961,9 +961,9 @@ fn discarded_entry(route: &RouteId) -> Document {
     route_entry(route, doc! { "reason": reason, "at": "$$NOW" })
 }
 
-/// Returns an expression that is true if `label` starts with `*`. It cannot fail on a non-string.
-fn is_pattern(label: &str) -> Document {
-    doc! { "$and": [{ "$gte": [label, "*"] }, { "$lt": [label, "+"] }] }
+/// Returns an expression that is true if `matcher` starts with `*`. It cannot fail on a non-string.
+fn is_pattern(matcher: &str) -> Document {
+    doc! { "$and": [{ "$gte": [matcher, "*"] }, { "$lt": [matcher, "+"] }] }
 }
 
 /// Returns an expression for `entries` with one entry per delivery, although a named event is

@@ -123,8 +123,8 @@ impl Response {
             .err()
             .is_none_or(|error| error.error_len().is_none());
         let declared = self.header(CONTENT_TYPE.as_str()).and_then(|content_type| {
-            let (_, label) = content_type.split_once("charset=")?;
-            Encoding::for_label(label.split(';').next()?.trim_matches('"').as_bytes())
+            let (_, charset) = content_type.split_once("charset=")?;
+            Encoding::for_label(charset.split(';').next()?.trim_matches('"').as_bytes())
         });
         let encoding = declared.filter(|_| !is_utf8).unwrap_or(UTF_8);
         encoding.decode(&self.body).0

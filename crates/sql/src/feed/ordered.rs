@@ -386,11 +386,11 @@ impl Feed<'_> {
             .filter(|route| route.kind() == EventKind::Named)
         {
             let sink = params.bind(&*route.sink);
-            let label = params.bind(&*route.matcher);
+            let matcher = params.bind(&*route.matcher);
             // `TRUE` adds no condition on the row. `UNSCHEDULED` sorts before every real time.
             let queued = table
                 .scan_outstanding("TRUE")
-                .and(format!("sink = {sink} AND label = {label}"))
+                .and(format!("sink = {sink} AND label = {matcher}"))
                 .and_time("<=", UNSCHEDULED)
                 .select(&columns, limit);
             sql += &format!(" UNION ALL SELECT * FROM ({queued}) part");

@@ -330,7 +330,7 @@ impl Range<'_> {
             conditions.push(format!("msg_key IN ({})", scan.params.bind_all(keys)));
         }
 
-        let is_name = |label: &String| is_bindable(label) && !label.starts_with(NAMED_PREFIX);
+        let is_name = |name: &String| is_bindable(name) && !name.starts_with(NAMED_PREFIX);
         if !filter.event_names.is_empty() && filter.event_names.iter().all(is_name) {
             // The name as it is listed, or else any stored label that is not a pattern.
             conditions.push(format!(

@@ -53,7 +53,7 @@ struct Outstanding {
     since: Option<i64>,
     /// Set if it is retrying.
     error: Option<Reason>,
-    label: String,
+    matcher: String,
 }
 
 impl Table {
@@ -68,8 +68,10 @@ impl Table {
             RowFilter::DeadFor(sink) => self.marked(self.scan_dead(Some(sink))).await?,
             RowFilter::AnyDead => self.marked(self.scan_dead(None)).await?,
             RowFilter::OutstandingFor(sink) => {
-                let labels = self.distinct("label", Some(sink)).await?.into_iter();
-                return Ok(labels.map(|label| self.scan_route(sink, &label)).collect());
+                let matchers = self.distinct("label", Some(sink)).await?.into_iter();
+                return Ok(matchers
+                    .map(|matcher| self.scan_route(sink, &matcher))
+                    .collect());
             }
         }])
     }
@@ -137,13 +139,13 @@ impl Table {
         Ok((rows, bytes))
     }
 
-    /// Returns the first `max` outstanding deliveries of `sink` in label order, starting at `label`
+    /// Returns the first `max` outstanding deliveries of `sink` in matcher order, starting at `matcher`
     /// if `operator` is `>=`, or after it if that is `>`.
     async fn list_outstanding(
         &self,
         sink: &str,
         operator: &str,
-        label: &str,
+        matcher: &str,
         max: u64,
     ) -> Result<Vec<Outstanding>> {
         let mut params = Params::default();
@@ -158,7 +160,7 @@ impl Table {
              ORDER BY label, due, row_id LIMIT {}",
             self.lookup("pending"),
             params.bind(sink),
-            params.bind(label),
+            params.bind(matcher),
             self.is_live(),
             i64::try_from(max).unwrap_or(i64::MAX),
         );
@@ -174,30 +176,30 @@ impl Table {
                     .text(2)
                     .ok()
                     .map(|error| Reason::new(text::decode(error), fault)),
-                label: record.text(3)?.to_owned(),
+                matcher: record.text(3)?.to_owned(),
             })
         };
         records.iter().map(read).collect()
     }
 
-    /// Returns up to `max` outstanding deliveries for each label of `sink`.
-    async fn list_each_label(&self, sink: &str, max: u64) -> Result<Vec<Outstanding>> {
+    /// Returns up to `max` outstanding deliveries for each matcher of `sink`.
+    async fn list_each_matcher(&self, sink: &str, max: u64) -> Result<Vec<Outstanding>> {
         let mut deliveries = Vec::new();
         let mut operator = ">=";
-        let mut label = String::new();
+        let mut matcher = String::new();
         loop {
-            let mut page = self.list_outstanding(sink, operator, &label, max).await?;
+            let mut page = self.list_outstanding(sink, operator, &matcher, max).await?;
             let Some(last) = page.last().filter(|_| page.len() as u64 >= max) else {
                 deliveries.extend(page);
                 return Ok(deliveries);
             };
 
-            label = last.label.clone();
-            if page[0].label == label {
+            matcher = last.matcher.clone();
+            if page[0].matcher == matcher {
                 operator = ">";
             } else {
-                // The last label was cut off, so read it again from its start.
-                page.retain(|delivery| delivery.label != label);
+                // The last matcher was cut off, so read it again from its start.
+                page.retain(|delivery| delivery.matcher != matcher);
                 operator = ">=";
             }
             deliveries.extend(page);
@@ -207,7 +209,7 @@ impl Table {
     /// Counts the rows that are outstanding on `sink`, up to `max`, and those of them that have
     /// failed. Also returns the oldest row, and one of the errors as an example.
     async fn sink_stats(&self, sink: &str, max: u64) -> Result<BacklogStats> {
-        let deliveries = self.list_each_label(sink, max).await?;
+        let deliveries = self.list_each_matcher(sink, max).await?;
 
         // A row has a delivery for each of the sink's patterns that selects it.
         let mut rows = HashSet::new();

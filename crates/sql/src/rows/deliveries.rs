@@ -56,7 +56,7 @@ const INSERT_SIZE: usize = 1000;
 #[derive(Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Entry<'a> {
     sink: &'a str,
-    label: &'a str,
+    matcher: &'a str,
     due: Option<i64>,
     dead_at: Option<i64>,
     replays: i64,
@@ -74,7 +74,7 @@ impl<'a> Entry<'a> {
     fn derive(record: &'a Record, row: &'a RowState) -> Vec<Self> {
         let unfinished = |route: &'a RouteId, attempt: Attempt, error: Option<&'a Reason>| Self {
             sink: &route.sink,
-            label: &route.matcher,
+            matcher: &route.matcher,
             dead_at: row
                 .dead
                 .iter()
@@ -130,7 +130,7 @@ impl<'a> Entry<'a> {
             {
                 entries.push(Self {
                     sink: &skip.route.sink,
-                    label: &skip.route.matcher,
+                    matcher: &skip.route.matcher,
                     unroutable: Some(text::encode_key(partition)),
                     ..Self::default()
                 });
@@ -144,7 +144,7 @@ impl<'a> Entry<'a> {
     fn read(record: &'a Record) -> Result<Self> {
         Ok(Self {
             sink: record.text(1)?,
-            label: record.text(2)?,
+            matcher: record.text(2)?,
             due: record.int_opt(3)?,
             dead_at: record.int_opt(4)?,
             replays: record.int(5)?,
@@ -161,7 +161,7 @@ impl<'a> Entry<'a> {
         let columns = [
             row_id.to_string(),
             params.bind(self.sink),
-            params.bind(self.label),
+            params.bind(self.matcher),
             or_null(self.due),
             or_null(self.dead_at),
             self.replays.to_string(),

@@ -294,10 +294,10 @@ impl Table {
         self.scan_deliveries("due", "due", &condition)
     }
 
-    pub(crate) fn scan_route(&self, sink: &str, label: &str) -> Scan {
+    pub(crate) fn scan_route(&self, sink: &str, matcher: &str) -> Scan {
         self.scan_outstanding("TRUE")
             .and_equals("sink", sink)
-            .and_equals("label", label)
+            .and_equals("label", matcher)
     }
 
     /// Scans the dead letters of one `sink`, or of all.
@@ -364,7 +364,7 @@ impl Table {
             RowClass::Waiting(selected) => {
                 let scan = self.scan_dropped(selected.sink, selected.partition);
                 match selected.matcher {
-                    Some(label) => scan.and_equals("label", label),
+                    Some(matcher) => scan.and_equals("label", matcher),
                     None => scan,
                 }
             }

@@ -188,13 +188,14 @@ mod tests {
         (0..100).map(|index| format!("outbox{index}")).collect()
     }
 
-    /// Returns a group of three members, each with its labels in a hundred outboxes.
-    fn group(labels: [&[&str]; 3]) -> GroupState {
+    /// Returns a group of three members, each with its matchers in a hundred outboxes.
+    fn group(matchers: [&[&str]; 3]) -> GroupState {
         let outboxes = outboxes();
-        let member = |(index, labels): (usize, &&[&str])| {
+        let member = |(index, matchers): (usize, &&[&str])| {
             let routes = outboxes.iter().flat_map(|outbox| {
-                let name = |label: &&str| route_name(outbox, RouteId::new("hook", label)).into();
-                labels.iter().map(name)
+                let name =
+                    |matcher: &&str| route_name(outbox, RouteId::new("hook", matcher)).into();
+                matchers.iter().map(name)
             });
             Member {
                 id: index.to_string().into(),
@@ -209,13 +210,13 @@ mod tests {
                 number: 1,
                 nonce: "x".into(),
             },
-            members: labels.iter().enumerate().map(member).collect(),
+            members: matchers.iter().enumerate().map(member).collect(),
         }
     }
 
     /// Returns the members that own a cursor.
-    fn owners(labels: [&[&str]; 3]) -> Vec<usize> {
-        let group = group(labels);
+    fn owners(matchers: [&[&str]; 3]) -> Vec<usize> {
+        let group = group(matchers);
         let outboxes = outboxes();
         let owns_cursor = |member: &usize| {
             let owners = |outbox: &String| Owners::new(&group, outbox, "hook", Order::Commit);
@@ -228,9 +229,9 @@ mod tests {
 
     #[test]
     fn key_order_splits_lanes_among_the_widest_members() {
-        let slots = |labels: [&[&str]; 3], label: &str| {
-            let group = group(labels);
-            let route = RouteId::new("hook", label);
+        let slots = |matchers: [&[&str]; 3], matcher: &str| {
+            let group = group(matchers);
+            let route = RouteId::new("hook", matcher);
             let owners = Owners::new(&group, "outbox0", "hook", Order::Key);
             let route = route_name("outbox0", route).into();
             ["0", "1", "2"].map(|member| owners.slot(member, &route))
@@ -243,9 +244,9 @@ mod tests {
         assert_eq!(slots([&old, &old, &old], "b"), thirds);
 
         let halves = [Slot::new(0, 2), None, Slot::new(1, 2)];
-        for label in ["a", "b"] {
-            assert_eq!(slots([&new, &old, &new], label), halves);
-            assert_eq!(slots([&new, &other, &new], label), halves);
+        for matcher in ["a", "b"] {
+            assert_eq!(slots([&new, &old, &new], matcher), halves);
+            assert_eq!(slots([&new, &other, &new], matcher), halves);
         }
 
         assert_eq!(
@@ -257,14 +258,14 @@ mod tests {
     #[test]
     fn pattern_follows_the_lanes_of_a_wider_one() {
         let group = group([&["*:placed", "*:shipped"], &["*:p*"], &["*:p*", "*:paid"]]);
-        let slots = |label: &str| {
+        let slots = |matcher: &str| {
             let owners = Owners::new(&group, "outbox0", "hook", Order::None);
-            let route = route_name("outbox0", RouteId::new("hook", label)).into();
+            let route = route_name("outbox0", RouteId::new("hook", matcher)).into();
             ["0", "1", "2"].map(|member| owners.slot(member, &route))
         };
 
-        for label in ["*:p*", "*:placed", "*:paid"] {
-            assert_eq!(slots(label), [None, Slot::new(0, 2), Slot::new(1, 2)]);
+        for matcher in ["*:p*", "*:placed", "*:paid"] {
+            assert_eq!(slots(matcher), [None, Slot::new(0, 2), Slot::new(1, 2)]);
         }
         assert_eq!(slots("*:shipped"), [Slot::new(0, 1), None, None]);
     }

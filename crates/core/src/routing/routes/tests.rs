@@ -25,8 +25,8 @@ fn names(ids: Vec<RouteId>) -> Vec<String> {
 
 #[test]
 fn wider_pattern_covers_narrower() {
-    let covers = |label: &str, other: &str| {
-        covers(&RouteId::new("hook", label), &RouteId::new("hook", other))
+    let covers = |matcher: &str, other: &str| {
+        covers(&RouteId::new("hook", matcher), &RouteId::new("hook", other))
     };
 
     assert!(covers("*", "*:placed"));
@@ -139,9 +139,9 @@ fn body_is_the_label_payload_unless_the_sink_takes_full_events() {
 #[test]
 fn label_lists_must_name_known_components_and_valid_events() {
     let pots = Component::new("tea", "pots");
-    let listing = |label: &str| {
-        let lists =
-            ["POTS", "CUPS"].map(|name| (format!("TOA_EVENTS_TEA_{name}"), vec![label.into()]));
+    let listing = |event_name: &str| {
+        let lists = ["POTS", "CUPS"]
+            .map(|name| (format!("TOA_EVENTS_TEA_{name}"), vec![event_name.into()]));
         Selector::Labels(lists.into())
     };
 

@@ -461,7 +461,7 @@ impl RowQuery {
             .name
             .as_ref()
             .filter(|_| route.kind() == EventKind::Named);
-        let is_match = |label: &String| **label == *route.matcher || Some(label) == name;
+        let is_match = |wanted: &String| **wanted == *route.matcher || Some(wanted) == name;
 
         self.sink.as_ref().is_none_or(|sink| **sink == *route.sink)
             && (self.event_names.is_empty() || self.event_names.iter().any(is_match))

@@ -73,7 +73,7 @@ pub fn writer_context(sources: [&Document; 2]) -> Context {
 /// Runs `future` in a span whose parent is extracted from `headers`.
 pub fn in_trace<F: Future>(
     headers: &Document,
-    label: &str,
+    event_name: &str,
     row: &str,
     future: F,
 ) -> impl Future<Output = F::Output> {
@@ -81,7 +81,7 @@ pub fn in_trace<F: Future>(
     let parent = TraceContextPropagator::new().extract(&headers);
     let parent = BaggagePropagator::new().extract_with_context(&parent, &headers);
 
-    let span = tracing::info_span!("handle", otel.kind = "consumer", label, row);
+    let span = tracing::info_span!("handle", otel.kind = "consumer", label = event_name, row);
     // Fails if `tracing` spans are not exported. `with_context` still propagates the parent.
     let _ = span.set_parent(parent.clone());
 

@@ -53,14 +53,14 @@ impl Generator {
     }
 
     fn route(&mut self) -> RouteId {
-        let (sink, label) = self.pick(&ROUTES);
-        RouteId::new(sink, label)
+        let (sink, matcher) = self.pick(&ROUTES);
+        RouteId::new(sink, matcher)
     }
 
     fn routes(&mut self, probability: f64) -> Vec<RouteId> {
         let routes = ROUTES.iter().filter(|_| self.chance(probability));
         routes
-            .map(|(sink, label)| RouteId::new(sink, label))
+            .map(|(sink, matcher)| RouteId::new(sink, matcher))
             .collect()
     }
 

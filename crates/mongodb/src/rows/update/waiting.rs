@@ -23,8 +23,8 @@ pub(super) fn has_entry(selected: Waiting<'_>) -> Document {
         "partition": selected.partition,
         "reason": SkipCause::Unroutable.as_str(),
     };
-    if let Some(label) = selected.matcher {
-        entry.insert("label", label);
+    if let Some(matcher) = selected.matcher {
+        entry.insert("label", matcher);
     }
     is_indexed(entry)
 }
@@ -87,8 +87,8 @@ fn selects(selected: Waiting<'_>) -> Document {
         matches_sink(selected.sink),
         doc! { "$eq": ["$$this.partition", literal(selected.partition)] },
     ];
-    if let Some(label) = selected.matcher {
-        conditions.push(doc! { "$eq": ["$$this.label", literal(label)] });
+    if let Some(matcher) = selected.matcher {
+        conditions.push(doc! { "$eq": ["$$this.label", literal(matcher)] });
     }
     doc! { "$and": conditions }
 }

@@ -155,7 +155,7 @@ impl Values<'_> {
             return format!("'{DEFAULT_NAME}'");
         };
 
-        let name = format!("substr({}, 1, {MAX_NAME_LEN})", self.label(column));
+        let name = format!("substr({}, 1, {MAX_NAME_LEN})", self.readable_text(column));
         let forbidden = not_in_name(self.dialect);
         let name = match self.dialect {
             Dialect::Postgres => {
@@ -179,7 +179,7 @@ impl Values<'_> {
             return "NULL".into();
         };
 
-        let key = self.label(column);
+        let key = self.readable_text(column);
         let bytes = self.utf8(&key);
         let substitute = match self.dialect {
             Dialect::Postgres => format!("encode(sha256({bytes}), 'hex')"),
@@ -205,13 +205,13 @@ impl Values<'_> {
 
     fn header(&self, column: &Identifier) -> String {
         if self.known_type(column) != Some(ColumnType::Instant(None)) {
-            return self.label(column);
+            return self.readable_text(column);
         }
 
         // The text of MySQL's `timestamp` is in the writer's time zone. The check keeps inserts
         // working after the type of the column has changed.
         let value = self.value(column);
-        let text = self.label(column);
+        let text = self.readable_text(column);
         format!(
             "IF(charset({value}) = 'binary' AND {text} REGEXP '^[1-9].{{9}} ', \
              CAST(unix_timestamp({value}) AS char CHARACTER SET utf8mb4), {text})"
@@ -237,7 +237,7 @@ impl Values<'_> {
             notes.push(("key", pair(literal(key.name.as_str()), &key.column)));
         }
         if let Some(column) = &trigger.headers_from {
-            notes.push(("headers", pair(self.label(column), column)));
+            notes.push(("headers", pair(self.readable_text(column), column)));
         }
         if self.known_type(&trigger.payload) == Some(ColumnType::Json) {
             notes.push(("payload", self.type_name(&trigger.payload)));
@@ -436,7 +436,7 @@ impl Values<'_> {
     }
 
     /// Like [`text`](Self::text), but formats 16 bytes as a UUID and other bytes in hexadecimal.
-    fn label(&self, column: &Identifier) -> String {
+    fn readable_text(&self, column: &Identifier) -> String {
         let value = self.value(column);
         let text = self.text(column);
 
