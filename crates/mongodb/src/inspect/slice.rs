@@ -137,14 +137,14 @@ impl Slicer<'_> {
         let origin = first.unwrap_or(self.position(now_millis()));
         let mut near = first.unwrap_or(i64::MIN.into()) - 1;
         let mut far = None;
-        let mut probe = None;
+        let mut guess = None;
 
         loop {
-            let found = self.sample_dead(first, probe, 2 * entries).await?;
-            match (found.get(entries - 1), probe) {
+            let found = self.sample_dead(first, guess, 2 * entries).await?;
+            match (found.get(entries - 1), guess) {
                 (Some(&end), _) if found.len() < 2 * entries => return Ok(Some(end)),
                 (Some(&end), _) => far = Some(end),
-                (None, Some(probe)) => near = probe,
+                (None, Some(guess)) => near = guess,
                 (None, None) => {}
             }
             let Some(end) = far.filter(|far| far - near > 1) else {
@@ -154,14 +154,14 @@ impl Slicer<'_> {
             // The index yields the oldest entries of a sink first. Otherwise, find the magnitude of
             // the distance before its digits.
             let (low, high) = ((near - origin).max(1), end - origin);
-            probe = Some(if !self.filter.newest {
+            guess = Some(if !self.filter.newest {
                 end - 1
             } else if high > 4 * low {
                 origin + low.isqrt() * high.isqrt() + 1
             } else {
                 near.midpoint(end)
             })
-            .map(|probe| probe.clamp(near + 1, end - 1));
+            .map(|guess| guess.clamp(near + 1, end - 1));
         }
     }
 

@@ -80,7 +80,7 @@ impl Target for FileTable {
     }
 
     async fn check(&self, check: &Check<'_>) -> Result<Vec<Finding>> {
-        let Err(error) = probe(self.path.as_ref()) else {
+        let Err(error) = check_path(self.path.as_ref()) else {
             return Ok(Vec::new());
         };
         Ok(vec![Finding::error(
@@ -93,7 +93,7 @@ impl Target for FileTable {
 }
 
 /// Neither creates nor locks the file. A running relay reports those failures as health issues.
-fn probe(path: &Path) -> io::Result<()> {
+fn check_path(path: &Path) -> io::Result<()> {
     match OpenOptions::new().append(true).open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             fs::read_dir(directory(path)).map(drop)

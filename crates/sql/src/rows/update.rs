@@ -46,12 +46,12 @@ struct Change {
 
 /// Returns an expression for the value of the current row. `values` is sorted by key and not empty.
 ///
-/// Adjacent rows with equal values form a *run*, which needs only one branch.
+/// Adjacent rows with equal values form a range, which needs only one branch.
 fn select_value<T: Copy + PartialEq>(
     values: impl Iterator<Item = (Key, T)>,
     mut to_sql: impl FnMut(T) -> String,
 ) -> String {
-    let mut runs = Vec::new();
+    let mut ranges = Vec::new();
     let mut previous = None;
     for ((id, stamp), value) in values {
         let (last_id, last_value) = previous.replace((id, value)).unzip();
@@ -64,20 +64,20 @@ fn select_value<T: Copy + PartialEq>(
         } else {
             format!("id < {id}")
         };
-        runs.push((is_earlier, to_sql(value)));
+        ranges.push((is_earlier, to_sql(value)));
     }
 
-    search(&runs)
+    search(&ranges)
 }
 
-/// Returns a binary search among `runs` of rows, each with the condition that a row precedes it and
+/// Returns a binary search among `ranges` of rows, each with the condition that a row precedes it and
 /// its value. A flat `CASE` takes quadratic time, and the plan of a join depends on statistics.
-fn search(runs: &[(String, String)]) -> String {
-    if let [(_, value)] = runs {
+fn search(ranges: &[(String, String)]) -> String {
+    if let [(_, value)] = ranges {
         return value.clone();
     }
 
-    let (earlier, later) = runs.split_at(runs.len() / 2);
+    let (earlier, later) = ranges.split_at(ranges.len() / 2);
     let (is_earlier, _) = &later[0];
     format!(
         "CASE WHEN {is_earlier} THEN {} ELSE {} END",

@@ -137,8 +137,8 @@ impl Writer {
             Dialect::Postgres => true,
             // Outside a transaction, the savepoint is gone before it can be released.
             Dialect::MySql => {
-                let probe = "SAVEPOINT toa_outbox; RELEASE SAVEPOINT toa_outbox";
-                match connection.run(probe).await {
+                let sql = "SAVEPOINT toa_outbox; RELEASE SAVEPOINT toa_outbox";
+                match connection.run(sql).await {
                     Ok(_) => true,
                     Err(error) if has_code(&error, MYSQL_NO_SAVEPOINT) => false,
                     Err(error) => return Err(to_error(error)),

@@ -48,7 +48,7 @@ impl SqlHandle {
                 return Ok(Numbering::Absent);
             }
             // Test the triggers with an insert that is never committed.
-            return self.probe_triggers(table).await;
+            return self.try_triggers(table).await;
         }
 
         // After a table is renamed, its trigger keeps the old name and its function refuses to
@@ -117,7 +117,7 @@ impl SqlHandle {
     ///
     /// The server checks the definer and all its privileges even for a row without a key, which
     /// touches no counter. It then rejects the null name, before it assigns an id.
-    async fn probe_triggers(&self, table: &str) -> Result<Numbering> {
+    async fn try_triggers(&self, table: &str) -> Result<Numbering> {
         let insert = format!("INSERT INTO {} (name)", self.dialect.quote(table));
         // Never committed.
         let mut session = self.session("testing the triggers", table).await?;

@@ -1,6 +1,6 @@
 //! Executes membership requests with a timeout.
 //!
-//! One request at a time is a *probe*, which may outlive the protocol's timeout. The protocol
+//! One request at a time is *extended*: it may outlive the protocol's timeout. The protocol
 //! ignores its late reply, but it tells a slow database from one that is down.
 //!
 //! A member is *muted* if it deliberately sends nothing, so that its peers evict it.
@@ -28,7 +28,7 @@ pub(super) struct RequestRunner {
     store: GroupStoreRef,
     group: String,
     pace: Pace,
-    probe: Option<Probe>,
+    extended: Option<ExtendedRequest>,
     /// May include requests that the protocol has abandoned.
     in_flight: FuturesUnordered<BoxFuture<'static, FinishedRequest>>,
     /// When the last successful reply arrived.
@@ -40,7 +40,7 @@ pub(super) struct RequestRunner {
     operation: Operation,
 }
 
-struct Probe {
+struct ExtendedRequest {
     id: u64,
     /// Whether no other request is sent meanwhile. On a slow database, that would only compete for
     /// the row. After a join, it could find no member, whose id is then abandoned.
@@ -66,7 +66,7 @@ impl RequestRunner {
             store,
             group: group.to_owned(),
             pace: Pace::new(timing),
-            probe: None,
+            extended: None,
             in_flight: FuturesUnordered::new(),
             last_reply: now,
             last_write: now,
@@ -81,11 +81,14 @@ impl RequestRunner {
     }
 
     /// Starts a request, whose response [`next`](Self::next) returns. It fails without being sent
-    /// while the member is muted or awaits an exclusive probe.
+    /// while the member is muted or awaits an exclusive request.
     pub(super) fn send(&mut self, id: u64, request: Request) {
         let sent_at = BootInstant::now();
-        let awaits_probe = self.probe.as_ref().is_some_and(|probe| probe.is_exclusive);
-        if sent_at < self.muted_until || awaits_probe {
+        let awaits_exclusive = self
+            .extended
+            .as_ref()
+            .is_some_and(|request| request.is_exclusive);
+        if sent_at < self.muted_until || awaits_exclusive {
             let unsent = FinishedRequest {
                 id,
                 request,
@@ -95,15 +98,15 @@ impl RequestRunner {
             return self.in_flight.push(ready(unsent).boxed());
         }
 
-        // Unless there is a probe, this request becomes one and gets the longer timeout.
+        // Unless another request is extended, this one gets the longer timeout.
         let mut timeout = self.timing().timeout;
-        if self.probe.is_none() {
-            // An exclusive probe blocks other requests until it ends. On a slow database, they
+        if self.extended.is_none() {
+            // An exclusive request blocks all others until it ends. On a slow database, they
             // would only compete for the same row. After a join, they could overtake it and find no
             // member, which would make the protocol abandon its new id.
             let is_join = matches!(request, Request::Join { .. } | Request::Create(_));
             let is_exclusive = is_join || self.pace.is_slow();
-            self.probe = Some(Probe { id, is_exclusive });
+            self.extended = Some(ExtendedRequest { id, is_exclusive });
             timeout = timeout.max(self.pace.max_latency());
         }
 
@@ -135,7 +138,7 @@ impl RequestRunner {
     pub(super) async fn next(&mut self, log: &mut MembershipLog) -> Option<(u64, Response)> {
         let finished = self.in_flight.next().await?;
         log.on_response(&finished.request, &finished.outcome);
-        self.probe.take_if(|probe| probe.id == finished.id);
+        self.extended.take_if(|request| request.id == finished.id);
         // This may change `timing`, which adapts the heartbeat interval to the database's latency.
         self.record_latency(&finished);
 

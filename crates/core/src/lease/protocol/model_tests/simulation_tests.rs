@@ -135,15 +135,18 @@ fn random_histories_catch_mutations() {
         Mutation::DrainedTooEarly,
         Mutation::ShortLease,
     ] {
-        let runs = Cell::new(0);
+        let histories = Cell::new(0);
         let result = runner(2000, 0).run(&script(), |(nodes, seed, faults, events)| {
-            runs.set(runs.get() + 1);
+            histories.set(histories.get() + 1);
             match run_history(nodes, seed, faults, &events, mutation) {
                 Err(error) if error.starts_with("two owners") => Err(TestCaseError::fail(error)),
                 _ => Ok(()),
             }
         });
-        println!("{mutation:?}: {} histories until two owners", runs.get());
+        println!(
+            "{mutation:?}: {} histories until two owners",
+            histories.get()
+        );
         assert!(result.is_err(), "{mutation:?} was not caught");
     }
 }
@@ -277,9 +280,10 @@ fn crash_loop_gap(mutation: Mutation, period: Duration, bits: u8, seed: u64) -> 
 fn crash_loop_does_not_stall_group() {
     let lease = 3.0 * HEARTBEAT.as_secs_f64();
     let worst = |bits| {
-        let runs = [1, 3, 4, 5, 7, 10].map(Duration::from_secs).into_iter();
-        let runs = runs.flat_map(|period| (1..=3).map(move |seed| (period, seed)));
-        runs.map(|(period, seed)| crash_loop_gap(Mutation::Correct, period, bits, seed))
+        let cases = [1, 3, 4, 5, 7, 10].map(Duration::from_secs).into_iter();
+        let cases = cases.flat_map(|period| (1..=3).map(move |seed| (period, seed)));
+        cases
+            .map(|(period, seed)| crash_loop_gap(Mutation::Correct, period, bits, seed))
             .fold(0.0, f64::max)
     };
 
