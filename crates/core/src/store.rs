@@ -106,8 +106,9 @@ pub trait Store: Backlog + InheritedRows + Inspector + Schema {
         self.find_due(lanes, None, limit).await
     }
 
-    /// Returns the rows in `lanes` with a delivery to `sink`, under one of `matchers`, that is due at
-    /// `now`. Deliveries under other matchers are not scanned. A row may appear once per matcher.
+    /// Returns the rows in `lanes` with a delivery to `sink`, under one of `matchers`, that is due
+    /// at `now`. Deliveries under other matchers are not scanned. A row may appear once per
+    /// matcher.
     ///
     /// Omits the deliveries that the sink's `order` schedules itself; see [`Order::is_due`].
     async fn find_due_for_sink(

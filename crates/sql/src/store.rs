@@ -189,8 +189,9 @@ impl Store for Table {
         self.find_due(lanes, None, limit).await
     }
 
-    /// Returns the routed rows in `lanes` with a delivery to `sink`, under one of `matchers`, that is
-    /// due at `now`. One statement lists a share of each matcher, so that none starves the others.
+    /// Returns the routed rows in `lanes` with a delivery to `sink`, under one of `matchers`, that
+    /// is due at `now`. One statement lists a share of each matcher, so that none starves the
+    /// others.
     async fn find_due_for_sink(
         &self,
         sink: &str,

@@ -43,7 +43,7 @@ impl Change {
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct NamedEvent {
-    /// Used as the message's label.
+    /// The event name, which `Message::label` returns.
     pub name: String,
     pub payload: Bson,
     /// Set if the payload is opaque bytes. It is then a [`Bson::Binary`].

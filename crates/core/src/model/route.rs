@@ -6,8 +6,8 @@ use serde::{Serialize, Serializer, ser::SerializeStruct};
 
 use super::{canonical, event::EventKind};
 
-/// Starts the label of a route for named events: `*` matches all names, and `*:<pattern>` some.
-/// The label of a change cannot contain it.
+/// Starts the matcher of a route for named events: `*` matches all names, and `*:<pattern>` some.
+/// A label cannot contain it.
 pub const NAMED_PREFIX: &str = "*";
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -335,7 +335,7 @@ impl Message {
     }
 }
 
-/// The properties that all messages of one label share.
+/// The properties that all messages with one event name share.
 #[derive(Clone, Debug, Default)]
 pub struct MessageType {
     /// `<namespace>.<name>`.

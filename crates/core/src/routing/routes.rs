@@ -38,7 +38,7 @@ pub struct Routes {
     pub entity_fields: EntityFields,
 }
 
-/// Connects one label, or one pattern of named events, to one sink.
+/// A route, with what is needed to select and render its events.
 #[derive(Clone)]
 pub struct Route {
     pub id: RouteId,
@@ -58,7 +58,7 @@ impl fmt::Debug for Route {
 
 /// Returns `true` if the route carries events called `name`.
 ///
-/// Neither `name` nor the pattern in the route's label includes the component. Instances may know
+/// Neither `name` nor the pattern in the route's matcher includes the component. Instances may know
 /// one outbox under different component names, and must still agree on the routes of a row.
 ///
 /// Each pattern is a separate route, so a new pattern stays outstanding during a rolling deploy.
@@ -103,7 +103,7 @@ impl Route {
         }
     }
 
-    /// Returns the label or event name that this route would publish `event` under, if any. Does
+    /// Returns the event name that this route would publish `event` under, if any. Does
     /// not evaluate the label's condition.
     pub fn event_name<'a>(&'a self, event: &'a RawEvent) -> Option<&'a str> {
         match event.name() {
@@ -193,7 +193,7 @@ impl Route {
             encoding,
             has_toa_envelope: renderer.format.envelope.is_toa(is_from_toa),
             message_type: match event.shared_name() {
-                // A named event uses its own name as the label.
+                // A named event's own name replaces the route's matcher.
                 None => self.message_type.clone(),
                 Some(name) => Arc::new(self.message_type.with_event_name(name)),
             },
@@ -373,7 +373,7 @@ impl Routes {
             .map_or("", |route| &route.message_type.component)
     }
 
-    /// Creates the metric handles for `sink`, indexed like the routes. Entity labels get counters
+    /// Creates the metric handles for `sink`, indexed like the routes. Labels get counters
     /// only if the store `has_entities`.
     pub fn metrics(&self, sink: &str, has_entities: bool) -> SinkMetrics {
         let has_counters =

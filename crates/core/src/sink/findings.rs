@@ -1,4 +1,4 @@
-//! What the probes of a sink find out about its destination, for the health report.
+//! What a sink finds out about its destination, for the health report.
 
 use crate::model::issue::{Issue, IssueKind, Severity};
 

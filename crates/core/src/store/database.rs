@@ -135,7 +135,7 @@ pub struct Capabilities<'a> {
     /// The product's name in findings and health checks, such as `mongodb`.
     pub kind: &'static str,
     /// Whether rows can hold entity changes. Otherwise they hold only named events, and the routes
-    /// of entity labels are registered but never used.
+    /// of labels are registered but never used.
     pub has_entities: bool,
     /// Whether the library commits the application's transactions, and so learns of its own rows.
     pub has_commit_hook: bool,

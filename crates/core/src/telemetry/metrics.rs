@@ -30,7 +30,7 @@ pub enum FailureKind {
     Unavailable,
     /// The sink rejected the message permanently, for example as too large.
     Rejected,
-    /// The label could not be rendered.
+    /// The message could not be rendered.
     Render,
 }
 
@@ -44,10 +44,10 @@ pub const KINDS: [(FailureKind, &str); 4] = [
 /// The number of event names per component and sink that get their own series.
 pub const MAX_EVENT_NAMES: usize = 100;
 
-/// The `label` of all further event names. No name or label can contain `*`.
+/// Stands for all further event names in the metric label `event`. No event name can contain `*`.
 const OTHER_EVENT_NAMES: &str = "*other";
 
-/// The name and value of a metric label. In this crate, a *label* is the name of an event.
+/// The name and value of a metric label.
 type Tag = (&'static str, String);
 
 /// Delivery metrics of one component and sink.

@@ -67,7 +67,7 @@ impl Conditions<'_> {
             return Some(is_carried_by(route));
         }
 
-        // The labels may be names of events that the route's pattern selects.
+        // The event names may be those of named events that the route's pattern selects.
         let names: Vec<_> = self
             .event_names
             .iter()

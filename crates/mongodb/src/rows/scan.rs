@@ -41,7 +41,7 @@ impl MongoStore {
             RowClass::Unrouted => update::exclude_early(
                 doc! { "published": false, "deliveries": null, "lane": { "$gte": 0 } },
             ),
-            // Rows that are still to be delivered on `route`, a sink with one label.
+            // Rows that are still to be delivered on `route`.
             RowClass::OutstandingOn(route) => {
                 doc! { "published": false, "deliveries": update::has_entry(route) }
             }

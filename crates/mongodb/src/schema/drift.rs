@@ -110,7 +110,8 @@ impl SchemaDrift {
                 ddl::relay_fields().join(", ")
             ),
             // The collection's collation, such as a case-insensitive one, may equate different ids,
-            // keys, sinks or labels. The preceding message names those ("them") and the collation.
+            // keys, sinks or matchers. The preceding message names those ("them") and the
+            // collation.
             Self::Collation => {
                 "make them differ by more than it ignores, or use an outbox without one".into()
             }

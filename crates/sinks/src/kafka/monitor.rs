@@ -1,6 +1,6 @@
 //! Tracks whether the cluster is reachable, from librdkafka's statistics and log.
 //!
-//! librdkafka reports no event when a connection comes up, and a probe of our own would have to
+//! librdkafka reports no event when a connection comes up, and a check of our own would have to
 //! request the metadata of all topics.
 
 use std::{

@@ -332,7 +332,7 @@ impl Range<'_> {
 
         let is_name = |name: &String| is_bindable(name) && !name.starts_with(NAMED_PREFIX);
         if !filter.event_names.is_empty() && filter.event_names.iter().all(is_name) {
-            // The name as it is listed, or else any stored label that is not a pattern.
+            // The name as it is listed, or else any stored matcher that is not a pattern.
             conditions.push(format!(
                 "(substr(name, 1, 129) IN ({}) \
                  OR replace(delivery, '\"label\":\"{NAMED_PREFIX}', '') LIKE '%\"label\"%')",

@@ -76,7 +76,7 @@ impl Table {
         }])
     }
 
-    /// Returns the sinks that have outstanding deliveries, or the labels of one `sink`.
+    /// Returns the sinks that have outstanding deliveries, or the matchers of one `sink`.
     pub(crate) async fn distinct(&self, column: &str, sink: Option<&str>) -> Result<Vec<String>> {
         let mut params = Params::default();
         let (condition, order) = match sink {
@@ -139,8 +139,8 @@ impl Table {
         Ok((rows, bytes))
     }
 
-    /// Returns the first `max` outstanding deliveries of `sink` in matcher order, starting at `matcher`
-    /// if `operator` is `>=`, or after it if that is `>`.
+    /// Returns the first `max` outstanding deliveries of `sink` in matcher order, starting at
+    /// `matcher` if `operator` is `>=`, or after it if that is `>`.
     async fn list_outstanding(
         &self,
         sink: &str,

@@ -288,7 +288,7 @@ impl Table {
         )
     }
 
-    /// Scans the outstanding deliveries by `due`. The caller must add a sink and a label.
+    /// Scans the outstanding deliveries by `due`. The caller must add a sink and a matcher.
     pub(crate) fn scan_outstanding(&self, row_condition: &str) -> Scan {
         let condition = format!("state + 0 = {Partial} AND {row_condition}");
         self.scan_deliveries("due", "due", &condition)

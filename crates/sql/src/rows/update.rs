@@ -70,8 +70,8 @@ fn select_value<T: Copy + PartialEq>(
     search(&ranges)
 }
 
-/// Returns a binary search among `ranges` of rows, each with the condition that a row precedes it and
-/// its value. A flat `CASE` takes quadratic time, and the plan of a join depends on statistics.
+/// Returns a binary search among `ranges` of rows, each with the condition that a row precedes it
+/// and its value. A flat `CASE` takes quadratic time, and the plan of a join depends on statistics.
 fn search(ranges: &[(String, String)]) -> String {
     if let [(_, value)] = ranges {
         return value.clone();

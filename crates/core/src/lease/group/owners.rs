@@ -137,7 +137,7 @@ fn routes_with_prefix<'a>(member: &'a Member, prefix: &str) -> impl Iterator<Ite
 
 /// Returns the members whose patterns cover the most routes of the outbox, with their routes.
 fn widest<'a>(group: &'a GroupState, outbox: &str) -> Vec<(&'a Member, Vec<RouteId>)> {
-    // A member lists its routes as `<outbox>/<sink>/<label>`, for all of its outboxes.
+    // A member lists its routes as `<outbox>/<sink>/<matcher>`, for all of its outboxes.
     let prefix = route_name(outbox, "");
     let routes_of = |member: &Member| -> Vec<RouteId> {
         routes_with_prefix(member, &prefix)

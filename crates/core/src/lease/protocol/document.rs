@@ -10,7 +10,7 @@ pub const PROTOCOL_VERSION: u32 = 1;
 /// A member id or epoch nonce. Never reused within a group.
 pub type UniqueId = Arc<str>;
 
-/// A route name: `<outbox>/<sink>/<label>`.
+/// A route name: `<outbox>/<sink>/<matcher>`.
 pub type Route = Arc<str>;
 
 pub type Routes = Arc<BTreeSet<Route>>;

@@ -117,7 +117,7 @@ fn is_function(name: &str) -> bool {
         })
     };
 
-    // Probe it as `name()`, as a method, and as `optional.name()`.
+    // Try it as `name()`, as a method, and as `optional.name()`.
     let list = Expr::List(Default::default());
     let namespace = Expr::Ident(OPTIONAL_NAMESPACE.to_owned());
     [None, Some(list), Some(namespace)]
@@ -125,7 +125,7 @@ fn is_function(name: &str) -> bool {
         .any(|target| is_declared(call(target)))
 }
 
-/// The `cel` crate cannot list its declarations, so probe by evaluating `expr`.
+/// The `cel` crate cannot list its declarations, so find out by evaluating `expr`.
 fn is_declared(expr: Expr) -> bool {
     let context = Context::with_env(STDLIB.clone());
     let result = Value::resolve_val(&IdedExpr { id: 0, expr }, &context).map(|_| ());

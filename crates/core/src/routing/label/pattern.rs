@@ -1,4 +1,4 @@
-//! Event patterns such as `shop.orders.*`, matched against `<component>.<label>`.
+//! Event patterns such as `shop.orders.*`, matched against `<component>.<event name>`.
 
 use wildmatch::WildMatchPattern;
 

@@ -7,7 +7,7 @@ use serde::Serialize;
 use super::cause;
 use crate::model::{failure::Fault, row::Date};
 
-/// The maximum number of labels listed per group. Writers can use any number of event names.
+/// The maximum number of event names listed per group. Writers can use any number of them.
 pub const MAX_LISTED_NAMES: usize = 50;
 
 /// The failed deliveries to one sink that have the same cause.

@@ -62,7 +62,7 @@ pub struct RowQuery {
     pub state: Option<StateFilter>,
     /// Only deliveries to this sink.
     pub sink: Option<String>,
-    /// Only deliveries of events with this name or entity label; can be repeated.
+    /// Only deliveries of events with one of these event names.
     pub event_names: Vec<String>,
     /// Only deliveries with exactly this last error or skip reason, or with this cause from
     /// `status`.
@@ -102,7 +102,8 @@ pub struct RowMatch {
     pub row: RowSummary,
     /// Set by [`with_routes`](Self::with_routes).
     pub state: DeliveryState,
-    /// When the deliveries to the filter's sink and labels ended, if it names any and they have.
+    /// When the deliveries to the filter's sink and event names ended, if it names any and they
+    /// have.
     #[serde(rename = "endedAt", skip_serializing_if = "Option::is_none")]
     pub ended_at: Option<Date>,
     /// Why the row is unreadable. Checked only if the filter
@@ -192,7 +193,7 @@ impl RowMatch {
             && (known.since.is_some() || self.row.is_delivered_on(&known.route))
     }
 
-    /// Returns the state of the least advanced delivery to the sink and labels of `filter`.
+    /// Returns the state of the least advanced delivery to the sink and event names of `filter`.
     fn derive_state(&self, routes: &[KnownRoute], filter: &RowQuery) -> DeliveryState {
         let row = &self.row;
         let is_selected = |route| filter.matches_route(row, route);
@@ -248,7 +249,8 @@ impl RowMatch {
         routes.iter().any(was_received) && skipped.all(|entry| entry.cause == SkipCause::Filtered)
     }
 
-    /// Returns when the last delivery to the sink and labels of `filter` reached the row's state.
+    /// Returns when the last delivery to the sink and event names of `filter` reached the row's
+    /// state.
     fn derive_end(&self, routes: &[KnownRoute], filter: &RowQuery) -> Option<Date> {
         let row = &self.row;
         let is_selected = |route: &RouteId| filter.matches_route(row, route);
@@ -330,7 +332,7 @@ impl RowQuery {
         self.ids.is_empty() && self.state() != StateFilter::Dead
     }
 
-    /// Returns `true` if the filter selects by sink, label or reason.
+    /// Returns `true` if the filter selects by sink, event name or reason.
     pub fn restricts_routes(&self) -> bool {
         self.sink.is_some() || !self.event_names.is_empty() || self.reason.is_some()
     }
@@ -368,14 +370,14 @@ impl RowQuery {
         is_selected.then_some(matched)
     }
 
-    /// Returns `true` if a delivery that the filter's sink, labels and reason select is in the
+    /// Returns `true` if a delivery that the filter's sink, event names and reason select is in the
     /// filter's state. `routes` are those of the row's outbox.
     fn has_state(&self, matched: &RowMatch, routes: &[KnownRoute]) -> bool {
         let row = &matched.row;
 
         // New and delivered rows do not list their routes, so infer them: `implied` has the routes
         // that carry the row's event and that the filter selects. They have no error (`None`).
-        // `is_implied` holds if there is one, or if the filter has no sink, labels or reason.
+        // `is_implied` holds if there is one, or if the filter has no sink, event names or reason.
         let mut implied = routes
             .iter()
             .filter(|known| matched.had_route(known) && self.matches(row, &known.route, None))
@@ -455,7 +457,7 @@ impl RowQuery {
         }
     }
 
-    /// Returns `true` if the sink and labels select the delivery on `route`.
+    /// Returns `true` if the sink and event names select the delivery on `route`.
     fn matches_route(&self, row: &RowSummary, route: &RouteId) -> bool {
         let name = row
             .name
@@ -467,7 +469,8 @@ impl RowQuery {
             && (self.event_names.is_empty() || self.event_names.iter().any(is_match))
     }
 
-    /// Returns `true` if the sink, labels and reason select a delivery on `route` with `error`.
+    /// Returns `true` if the sink, event names and reason select a delivery on `route` with
+    /// `error`.
     pub fn matches(&self, row: &RowSummary, route: &RouteId, error: Option<&str>) -> bool {
         self.matches_route(row, route)
             && self
@@ -496,7 +499,7 @@ impl RowQuery {
         })
     }
 
-    /// Returns `true` if the sink, labels, reason and time range select a dead letter.
+    /// Returns `true` if the sink, event names, reason and time range select a dead letter.
     pub(super) fn selects_dead(&self, row: &RowSummary, dead: &DeadDelivery) -> bool {
         self.matches(row, &dead.route, Some(&dead.error))
             && self.since.is_none_or(|since| dead.at >= since)

@@ -1,7 +1,7 @@
 //! Compares every [`Transition`] on a real server with its pure definition.
 //!
 //! Each seed inserts rows in random states, some reset by hand or malformed, and applies a random
-//! sequence of transitions to them. The seeds are fixed, so every run covers the same cases.
+//! sequence of transitions to them. The seeds are fixed, so the test always covers the same cases.
 
 use std::collections::HashSet;
 
