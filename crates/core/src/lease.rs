@@ -6,6 +6,8 @@
 //!
 //! An outbox subscribes through [`Leases`] and reads its current [`Lanes`] from an [`Ownership`].
 //! Each row is then sent under one [`Lease`] per sink.
+//!
+//! See the [glossary](crate::glossary) for *group*, *member* and *lease*.
 
 pub mod group;
 mod member;

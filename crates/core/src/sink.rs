@@ -1,8 +1,10 @@
-//! Sinks: named destinations that receive messages and report an outcome for each.
+//! The [`Sink`] trait, and the outcomes that a sink reports for its messages.
 //!
 //! A sink speaks its protocol and classifies errors. Batching, concurrency, timeouts, retries and
 //! circuit breaking are the job of the relay's driver.
 //! Delivery state is keyed by sink name, so renaming a sink creates a new one.
+//!
+//! See the [glossary](crate::glossary) for *partition* and *probe*.
 
 pub mod findings;
 #[cfg(any(test, feature = "test-util"))]

@@ -3,9 +3,9 @@
 //!
 //! Every write to the table is a single compare-and-swap, so a frozen relay holds no lock here.
 //!
-//! A *renewal* is a change that only updates heartbeats. On SQLite, the relay writes renewals to a
-//! log file next to the database, because any write to the database can make the application's open
-//! transactions fail. Readers apply the log to what they find in the table.
+//! A *renewal* is a change that only updates heartbeats. On SQLite, it goes to a
+//! [log](crate::connection::renewal_log) instead, which readers apply to what they find in the
+//! table.
 
 mod renewals;
 mod replicas;

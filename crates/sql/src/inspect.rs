@@ -1,8 +1,8 @@
 //! The queries of the CLI and console.
 //!
-//! A row is `New` until its deliveries are recorded, `Partial` while some are outstanding, `Dead`
-//! once only dead letters are left, and otherwise finished. A second table has an entry for each
-//! outstanding delivery and each dead letter.
+//! They select by a row's [state](crate::schema::columns::State), and by the
+//! [index](crate::rows::deliveries) that has an entry for each outstanding delivery and each dead
+//! letter.
 
 mod condition;
 mod range;

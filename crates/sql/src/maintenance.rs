@@ -1,8 +1,7 @@
 //! What `init`, `check` and a starting relay do with the tables of one outbox.
 //!
-//! The schema has *sections*: `Meta` is the table that all outboxes share, `Outbox` the rows and
-//! their deliveries, and `Keys` the optional counters and triggers that number the rows of each
-//! key. *Drift* is a difference from the expected schema or data, which `check` reports.
+//! They work on the [sections](crate::schema::section::Section) of its schema. `check` reports each
+//! difference from the expected schema or data as [drift](toa_outbox_core::store::check::Drift).
 
 use std::{cmp, time::Duration};
 

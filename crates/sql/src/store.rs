@@ -1,15 +1,13 @@
 //! The polls and updates that a relay sends to one outbox.
 //!
-//! Terms:
-//!
-//! - A *route* is a sink with one pattern of event names, its *label*.
-//! - A *lane* is one of 128 shards of the rows. Relays divide the lanes among themselves.
-//! - A `New` row is outstanding on every route. Once it is *routed*, it has an entry in the table
-//!   of deliveries for each outstanding route, and is `Partial` until none is left.
-//! - A *mark* lets a PostgreSQL scan skip the index entries of old row versions. It covers the
-//!   times from a floor onwards, and single earlier times, its *stragglers*.
+//! A routed row has an entry in the [index of deliveries](crate::rows::deliveries) for each
+//! outstanding route, and its [state](crate::schema::columns::State) is `Partial` until none is
+//! left. On PostgreSQL, scans start from a low-water mark (see `rows::mark`).
 //!
 //! In SQL, `column + 0` keeps the planner from choosing an index on that column.
+//!
+//! See the [glossary](toa_outbox_core::glossary) for *route*, *matcher* and *routed*, and
+//! [`lane`](toa_outbox_core::model::lane) for how instances divide the rows.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 

@@ -4,9 +4,10 @@
 //! MongoDB, a service shares its connection pool with them: if that is exhausted, heartbeats time
 //! out and the leases expire.
 //!
-//! A *member* is this instance's entry in the *group* of all instances that deliver to the sink. It
-//! lists the *routes* that it serves, each being one label or pattern of an outbox's events. A
-//! *revocation* asks the relay to finish or abort its sends, so that the lanes can change owner.
+//! A member lists the routes that it serves. A *revocation* asks the relay to finish or abort its
+//! sends, so that the lanes can change owner.
+//!
+//! See the [glossary](crate::glossary) for *group*, *member* and *route*.
 
 mod log;
 mod pace;

@@ -11,9 +11,10 @@
 //!
 //! # Protocol
 //!
-//! Each sink has a group, which is one document: a member list and an epoch (number and nonce) that
-//! identifies that list. Every change to the list or to a member's routes starts a new epoch. Slots
-//! follow from the list, so members in the same epoch never overlap. Between epochs:
+//! A group is stored as one document: its member list and its epoch (number and nonce). See the
+//! [glossary](crate::glossary) for these terms. Every change to the list or to a member's routes
+//! starts a new epoch. Slots follow from the list, so members in the same epoch never overlap.
+//! Between epochs:
 //!
 //! **A member owns its lanes of epoch E only while every member of E has acknowledged E, and only
 //! until a deadline on its own clock.** A member acknowledges E (`ackedEpoch == E`) only after it

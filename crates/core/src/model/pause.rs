@@ -77,7 +77,7 @@ impl Pause {
     }
 }
 
-/// Identifies a request for a *canary*: the one message that a paused sink may send.
+/// Identifies a request for a canary, which a sink may send although it is paused.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CanaryId(pub String);
 

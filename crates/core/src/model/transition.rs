@@ -8,14 +8,15 @@
 //! routes. A failure applies only to the [`Attempt`] it belongs to, so a late one cannot undo newer
 //! state. A success always applies.
 //!
-//! A new row lists no deliveries and is outstanding on every registered route. The first transition
-//! *routes* it, which requires knowing all of them. Such transitions therefore carry a registry
-//! snapshot, and match nothing once that has expired by the server's clock. A row that another
-//! instance has completed does not match either, so the caller tells the two cases apart by its own
-//! clock.
+//! A row's first transition routes it, which requires knowing every registered route. Such
+//! transitions therefore carry a registry snapshot, and match nothing once that has expired by the
+//! server's clock. A row that another instance has completed does not match either, so the caller
+//! tells the two cases apart by its own clock.
 //!
 //! No transition routes a row before its `notBefore`, by the server's clock. Until then it has no
 //! delivery that could be made due.
+//!
+//! See the [glossary](crate::glossary) for *route* and *routed*.
 
 pub mod apply;
 pub mod history;

@@ -1,8 +1,6 @@
 //! Component declarations and the routes derived from them.
 //!
-//! A *component* is a collection of *entities* together with its outbox. A *label* is a name under
-//! which a change of an entity is published, such as `created`. A *redaction* removes or hashes a
-//! field before the change is stored in the outbox.
+//! See the [glossary](crate::glossary) for *component*, *label* and *route*.
 
 use std::{
     collections::{BTreeSet, HashSet},

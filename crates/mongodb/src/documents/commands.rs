@@ -1,13 +1,14 @@
 //! Encodes membership requests as MongoDB commands and decodes their replies.
 //!
-//! A *group* is the set of relay instances that share the lanes of one sink. Its state is one
-//! document, and each change to it is one conditional update.
+//! A group is one document, and each change to it is one conditional update.
 //!
-//! An *epoch* is one version of the member list: a number, and a unique *nonce* that tells equal
-//! numbers apart if the document is recreated. A request with an `epoch` applies only while that
-//! epoch is current. A request with a `nonce` starts a new epoch with it.
+//! An epoch is stored as a number, and a unique nonce that tells equal numbers apart if the
+//! document is recreated. A request with an `epoch` applies only while that epoch is current. A
+//! request with a `nonce` starts a new epoch with it.
 //!
 //! Raw commands bypass the driver's retries, read preference and error handling.
+//!
+//! See the [glossary](toa_outbox_core::glossary) for *group* and *epoch*.
 
 use std::time::Duration;
 

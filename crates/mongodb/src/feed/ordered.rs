@@ -1,13 +1,12 @@
 //! Reads the rows of an ordered sink: the backlog, then the change stream.
 //!
-//! The stream misses some outstanding rows: those that were malformed, had an unknown label, were
+//! The stream misses some outstanding rows: those that were malformed, had an unknown matcher, were
 //! reset by hand, or predate its start. To find them, the feed lists the outstanding rows every
 //! interval and then reads the cluster time as a fence. Once the stream passes the fence, it
 //! reports the listed rows as passed.
 //!
-//! The sink's *cursor* is a document with its position and its phase. In `Snapshot`, existing rows
-//! are made outstanding for a new sink. In `Backlog`, they are delivered in `_id` order. In
-//! `Stream`, new rows are delivered in commit order.
+//! The sink's cursor also stores its [phase](toa_outbox_core::store::feed::ordered::Phase), which
+//! decides what the feed reads. See the [glossary](toa_outbox_core::glossary) for *cursor*.
 
 use std::{collections::HashMap, time::Duration};
 

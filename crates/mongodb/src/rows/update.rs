@@ -1,14 +1,14 @@
 //! The MongoDB filter and update for each [`Transition`].
 //!
-//! A *route* is one label, or one pattern of event names, to one sink, and the *registry* lists an
-//! outbox's routes. A row has an entry for a route in `deliveries` while it is outstanding, and in
-//! `dead` or `skipped` if it ended undelivered. A delivered route has no entry.
+//! A row has an entry for a route in `deliveries` while it is outstanding, and in `dead` or
+//! `skipped` if it ended undelivered. A delivered route has no entry.
 //!
-//! A *new* row has no `deliveries`, and is outstanding on every registered route. Its first update
-//! *routes* it: it lists those routes in `deliveries`, and records their hashes in `routed`. An
-//! update without a registry snapshot must require `is_routed`, or an entry in `deliveries`, as it
-//! would otherwise finish a new row. One with a snapshot requires that it `is_fresh` by the
-//! server's clock, so that a delayed request cannot act on outdated routes.
+//! A new row has no `deliveries`. Its first update lists the registered routes there, and records
+//! their hashes in `routed`. An update without a registry snapshot must require `is_routed`, or an
+//! entry in `deliveries`, as it would otherwise finish a new row. One with a snapshot requires that
+//! it `is_fresh` by the server's clock, so that a delayed request cannot act on outdated routes.
+//!
+//! See the [glossary](toa_outbox_core::glossary) for *route*, *routed* and *registry*.
 
 mod history;
 #[cfg(test)]
@@ -445,7 +445,7 @@ fn to_update(transition: &Transition<'_>) -> UpdateModifications {
         }
 
         // An operator makes a delivery outstanding again. It was dead (`Replay`), delivered or
-        // skipped (`Reopen`), or *unconfirmed*: another program marked the row as published.
+        // skipped (`Reopen`), or unconfirmed: another program marked the row as published.
         Transition::Replay(route, _) | Transition::ReopenUnconfirmed(route) => {
             pipeline(None, reopen(route))
         }
@@ -456,7 +456,7 @@ fn to_update(transition: &Transition<'_>) -> UpdateModifications {
         Transition::Discard(route, _) => {
             pipeline(None, [skip_route("dead", route, SkipCause::Discarded)])
         }
-        // An operator acknowledges a *dropped* delivery: one that was skipped automatically,
+        // An operator acknowledges a dropped delivery: one that was skipped automatically,
         // because no queue received it or its handler was abandoned. The entry stays in `skipped`,
         // and its new cause takes it out of the health report.
         Transition::DiscardDropped(route) => {

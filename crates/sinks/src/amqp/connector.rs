@@ -1,8 +1,8 @@
 //! The background task that keeps the shared connection open.
 //!
-//! A *session* is one connection and its channels. The `monitor` tells the senders and the health
-//! report about its state. `isolation` holds the separate connections of exchanges whose messages
-//! may make the broker close a connection.
+//! The `monitor` tells the senders and the health report about the state of its
+//! [session](super::session). Exchanges whose messages may make the broker close a connection are
+//! [isolated](super::isolation) from it.
 
 use std::{fs, path::Path, pin::pin, sync::Arc, time::Duration};
 

@@ -1,9 +1,8 @@
 //! Publishes one batch and classifies the broker's responses.
 //!
-//! The broker *confirms* each message with an ack or a nack, and first *returns* one that no queue
-//! is bound for. A *session* is one connection, made with the lapin client. The broker does not say
-//! which message made it close a connection, so a suspect exchange is *isolated*: it temporarily
-//! gets a connection of its own.
+//! The broker confirms each message with an ack or a nack, and first returns one that no queue is
+//! bound for. It does not say which message made it close a connection, so a suspect exchange is
+//! [isolated](super::isolation).
 //!
 //! `BatchError::Failed` makes the relay bisect the batch to find the message at fault.
 //! `BatchError::Unavailable` makes it back off, and a throttled message is sent again later.

@@ -1,9 +1,7 @@
 //! Sends a batch. [`BatchState`] decides what to send, and this module does the I/O for it.
 //!
-//! A *round* is the part of a batch that is in flight together. The *gapless* producer is a second
-//! librdkafka producer that stops at the first refused record, so that no later record of the same
-//! key can overtake it. A record is *purged* if its producer gives it up without an answer from the
-//! broker. A Kafka partition is *stalled* if it has long lacked a leader or acknowledgements.
+//! See [`state`] for rounds and purged records, [`producer`](super::producer) for the gapless
+//! producer, and [`stalls`](super::stalls) for stalled partitions.
 
 mod state;
 

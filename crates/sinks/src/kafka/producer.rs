@@ -7,7 +7,7 @@
 //! refuse a request that was delayed in the network.
 //!
 //! Idempotence does not keep later requests from overtaking one that the broker refuses. Runs
-//! therefore use a second, *gapless* producer, for which a refusal is fatal.
+//! therefore use a second, *gapless* producer, which fails for good when a record is refused.
 //!
 //! The two learn of added partitions at different times. Both use the lower count until then, or a
 //! key would alternate between two partitions.

@@ -1,9 +1,10 @@
 //! Keeps a Kafka partition that accepts nothing from delaying the rest of its topic. Performs no
 //! I/O.
 //!
-//! A batch waits for all its records, so it must have none for a *stalled* partition. Once a Kafka
-//! partition has stalled, it therefore becomes a partition of the sink, with batches and a circuit
-//! breaker of its own. It stays one, because only a delivery closes that breaker.
+//! A Kafka partition is *stalled* if it has long lacked a leader or acknowledgements. A batch waits
+//! for all its records, so it must have none for such a partition. Once a Kafka partition has
+//! stalled, it therefore becomes a partition of the sink, with batches and a circuit breaker of its
+//! own. It stays one, because only a delivery closes that breaker.
 
 use std::{
     collections::BTreeMap,

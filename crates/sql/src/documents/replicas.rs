@@ -1,6 +1,6 @@
 //! Waits for PostgreSQL's synchronous standbys without holding a lock.
 //!
-//! A commit keeps its locks while it waits for them. All relays in a *group* write their heartbeats
+//! A commit keeps its locks while it waits for them. All relays in a group write their heartbeats
 //! to one row, so behind a lagging standby they would queue for it until their leases expire. A
 //! group is therefore committed locally, and the response is held back until a *barrier*, a later
 //! commit of an unrelated row, has been replicated. The log is replicated in order, so that covers

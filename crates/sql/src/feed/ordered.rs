@@ -4,17 +4,15 @@
 //! that contains the second row contains the first. So it is delivered first. A row that commits
 //! late stays outstanding and is never skipped, which is why the cursor holds no position.
 //!
-//! Terms:
+//! A new sink's cursor starts in the `Snapshot` phase, in which the existing rows are made
+//! outstanding for it, and nothing is delivered yet.
 //!
-//! - A *route* is a sink with one pattern of event names, its *label*. A route is *remote* if only
-//!   other relay instances serve it.
-//! - A *new* row is outstanding on every route. Once it is *routed*, it has an entry in the table
-//!   of deliveries for each route that is still outstanding.
-//! - A row is *queued* if this feed must deliver it: it is new and not scheduled for later, or its
-//!   delivery has no time for a next attempt, which the table stores as `UNSCHEDULED`.
-//! - A *stamp* tells a row from an earlier one that had the same id.
-//! - The sink's *cursor* is its stored progress. A new sink starts in the `Snapshot` phase, in
-//!   which the existing rows are made outstanding for it, and nothing is delivered yet.
+//! A row is *queued* if this feed must deliver it: it is new and not scheduled for later, or its
+//! delivery has no time for a next attempt, which the table stores as `UNSCHEDULED`. A route is
+//! *remote* if only other instances serve it. A [`Stamp`] tells a row from an earlier one with its
+//! id.
+//!
+//! See the [glossary](toa_outbox_core::glossary) for *cursor*, *route* and *routed*.
 
 use std::{
     collections::{BTreeMap, VecDeque},

@@ -1,10 +1,8 @@
 //! The index ranges that a query reads, and the places of their rows.
 //!
-//! [`RowQuery::select`] decides. An index selects by state and time, and the server drops the rows
-//! of other keys and events. `LIMIT` does not bound such a statement, so it covers only one slice.
-//!
-//! A row is `New` until its deliveries are recorded, `Partial` while some are outstanding, `Dead`
-//! once only dead letters are left, and otherwise `Finished`.
+//! [`RowQuery::select`] decides. An index selects by [state](crate::schema::columns::State) and
+//! time, and the server drops the rows of other keys and events. `LIMIT` does not bound such a
+//! statement, so it covers only one slice.
 
 use std::collections::BTreeSet;
 

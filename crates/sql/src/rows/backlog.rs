@@ -1,9 +1,10 @@
 //! Bounded counts of unfinished rows.
 //!
-//! A second table has an entry for each outstanding *delivery*: one row to one sink under one
-//! *label*, the pattern of event names that selected it. Its `due` is null unless the delivery is
+//! In the [index of deliveries](super::deliveries), an entry's `due` is null unless the delivery is
 //! outstanding. `lookup` reads a column of an entry's row, and `is_live` excludes the entries whose
 //! row is gone. A row's `pending` is the time at which it became due.
+//!
+//! See the [glossary](toa_outbox_core::glossary) for *delivery* and *matcher*.
 
 use std::collections::HashSet;
 

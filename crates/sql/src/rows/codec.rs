@@ -4,10 +4,12 @@
 //! [`decode`] rejects such a row. The other readers take an invalid value for an absent one, so
 //! that operators can still list and discard the row.
 //!
-//! The `delivery` column is a JSON object with four lists, whose entries each name a *route*: a
-//! sink and a label. `deliveries` are outstanding, `dead` are dead letters, `skipped` ended without
-//! being delivered, and `reopened` were made outstanding again, as by a replay. Its field `routed`
-//! has hashes of the routes that were registered when a relay first recorded the row's deliveries.
+//! The `delivery` column is a JSON object with four lists, whose entries each name a route.
+//! `deliveries` are outstanding, `dead` are dead letters, `skipped` ended without being delivered,
+//! and `reopened` were made outstanding again, as by a replay. Its field `routed` has hashes of the
+//! routes that were registered when the row was routed.
+//!
+//! See the [glossary](toa_outbox_core::glossary) for *route* and *routed*.
 
 use std::sync::Arc;
 

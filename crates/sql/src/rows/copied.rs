@@ -1,8 +1,8 @@
-//! Finishes the rows that the trigger of `init --from` has written.
+//! Finishes the rows that a [copy trigger](toa_outbox_core::store::copy_trigger) has written.
 //!
-//! That trigger copies each insert into an application's own outbox table, the *source*, to ours.
-//! It runs in the application's insert, and must not fail. So it only stores text, with *notes* in
-//! one header on the column type of each text, and everything that needs parsing happens here.
+//! The trigger of `init --from` runs in the application's insert, and must not fail. So it only
+//! stores text, with *notes* in one header on the column type of each text, and everything that
+//! needs parsing happens here.
 
 use bson::{Bson, Document, RawBson, RawDocument};
 use toa_outbox_core::model::{

@@ -8,8 +8,8 @@
 //!   ignores it.
 //! - A missing or wrong entry hides a delivery, so relays keep looking for those, and repair them.
 //!
-//! An entry is for one row and one *route*: a sink and a label. A delivery is *unroutable* if a
-//! *partition* of the sink, such as an exchange, has dropped its message.
+//! Each entry is for one delivery. That is *unroutable* if a partition has dropped its message. See
+//! the [glossary](toa_outbox_core::glossary) for *delivery* and *partition*.
 
 use std::{
     borrow::Cow,

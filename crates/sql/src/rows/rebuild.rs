@@ -3,8 +3,7 @@
 //!
 //! Three things are derived:
 //!
-//! - The *index of deliveries* is the table `<outbox>_deliveries`. An entry is *stale* if its row
-//!   is gone or should have no entries, and otherwise *live*.
+//! - The [index of deliveries](super::deliveries), whose entries are *live* unless they are stale.
 //! - The *usage* is the total size of the unfinished rows, by which SQLite enforces a size limit.
 //! - The *key counters* hold the last number of each key, in an outbox with key order.
 

@@ -1,8 +1,7 @@
 //! Keeps the [low-water marks](super::mark) of an outbox current.
 //!
-//! While an old transaction is open, PostgreSQL keeps *dead* index entries for former versions of
-//! rows, and a scan from the start passes all of them. A *mark* says where the *live* entries of an
-//! index range are: at or after the time `floor`, or at one of the earlier times in `stragglers`.
+//! A mark says where the live entries of an index range are, so that a scan need not pass the dead
+//! ones that PostgreSQL keeps while an old transaction is open.
 //!
 //! A survey lists the first live entries of a range, in all lanes. It starts from the previous
 //! mark, or from the start once that has expired. The more dead entries it passes then, the later

@@ -1,4 +1,4 @@
-//! Applies *transitions*, which are changes of delivery state, to rows.
+//! Applies a [`Transition`] to rows.
 //!
 //! A transition locks its rows, evaluates its pure definition and writes the result, all in one
 //! transaction. The common case, [`Transition::Publish`], is a single statement.

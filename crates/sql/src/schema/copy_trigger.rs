@@ -1,7 +1,8 @@
-//! Installs, removes and verifies the [triggers](toa_outbox_core::store::copy_trigger) of `init --from`.
+//! Installs, removes and verifies the [copy triggers](toa_outbox_core::store::copy_trigger) of
+//! `init --from`.
 //!
-//! Such a trigger copies each insert into an application's own outbox table, the *source*, to ours.
-//! `--unsent` is an SQL condition for the existing rows that are copied once, at installation.
+//! `--unsent` is an SQL condition for the source's existing rows that are copied once, at
+//! installation.
 
 mod script;
 mod types;

@@ -1,9 +1,6 @@
-//! Verifies the tables of a section, and creates what they lack.
+//! Verifies the tables of a [section](super::section::Section), and creates what they lack.
 //!
-//! A *section* is one part of the schema: `Meta` is the table that all outboxes share, `Outbox` the
-//! rows and their deliveries, `Keys` the counters and triggers that number the rows of each key,
-//! and `Inbox` a consumer's table. A *stale link* is a trigger or foreign key of ours that still
-//! ties the tables of an outbox to one that was renamed.
+//! See [`renamed`](super::renamed) for the stale links that tie them to a renamed outbox.
 //!
 //! A relay runs DDL only for what is missing, because even DDL without effect blocks inserts.
 

@@ -1,10 +1,10 @@
 //! Verifies the triggers that number the rows of each key.
 //!
-//! On PostgreSQL and MySQL they run with the privileges of their *definer* instead of the writer's,
+//! On PostgreSQL and MySQL they run with the privileges of their definer instead of the writer's,
 //! so the application's inserts depend on an account that it does not control.
 //!
 //! For key order, the trigger `<table>_number` gives each inserted row the next number of its key,
-//! from the *counters* in `<table>_keys`.
+//! from the counters in `<table>_keys`.
 
 use toa_outbox_core::error::Result;
 

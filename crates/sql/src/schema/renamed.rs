@@ -3,9 +3,8 @@
 //! Triggers and foreign keys follow a table when it is renamed, but the tables that belong to it
 //! keep their names. A new outbox with the old name would then share them with the renamed one.
 //!
-//! A *stale link* is such a trigger or foreign key. It belongs to the `Outbox` section of the
-//! schema (the rows and `<table>_deliveries`) or to `Keys` (the counters that number each key's
-//! rows).
+//! A *stale link* is such a trigger or foreign key. It belongs to the `Outbox` or the `Keys`
+//! [section](super::section::Section) of the schema.
 
 use toa_outbox_core::error::Result;
 

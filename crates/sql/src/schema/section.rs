@@ -11,10 +11,13 @@ use crate::{connection::driver::list, dialect::Dialect};
 /// A part of the DDL.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Section {
+    /// The table that all outboxes share.
     Meta,
+    /// The rows and their deliveries.
     Outbox,
-    /// The counters and triggers that number the rows of each key.
+    /// The optional counters and triggers that number the rows of each key.
     Keys,
+    /// A consumer's table.
     Inbox,
 }
 

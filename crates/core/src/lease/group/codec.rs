@@ -11,8 +11,7 @@
 //!               heartbeatAt: ISODate('…') }] } // for status reports; the protocol ignores it
 //! ```
 //!
-//! A *group* lists the instances (*members*) that share the lanes of one sink. Its *epoch*
-//! identifies that list, and changes whenever the list does.
+//! See the [glossary](crate::glossary) for *group*, *member* and *epoch*.
 
 use std::time::Duration;
 

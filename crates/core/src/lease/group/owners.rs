@@ -4,10 +4,10 @@
 //! have different owners. That would break an order across routes, and would send an event once for
 //! each pattern that selects it.
 //!
-//! A *member* is an instance in the sink's group. A *route* connects one label or pattern of an
-//! outbox's events to the sink, and a pattern such as `order.*` *covers* narrower ones such as
-//! `order.paid`. For an ordered sink, a few *preferred* members take all the routes that they
-//! cover.
+//! A pattern such as `order.*` *covers* narrower ones such as `order.paid`. For an ordered sink, a
+//! few *preferred* members take all the routes that they cover.
+//!
+//! See the [glossary](crate::glossary) for *member* and *route*.
 
 use std::{collections::BTreeSet, ops::Bound};
 

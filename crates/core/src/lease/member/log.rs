@@ -1,7 +1,7 @@
 //! Logs membership events: changes at info level, lost ownership and failures as warnings.
 //!
-//! An *assignment* is either the lanes that a member owns, or the reason why it is idle. An *epoch*
-//! is one version of the group's member list.
+//! An *assignment* is either the lanes that a member owns, or the reason why it is idle. See the
+//! [glossary](crate::glossary) for *epoch*.
 
 use std::{collections::BTreeMap, time::Duration};
 

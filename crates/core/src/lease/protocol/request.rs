@@ -4,9 +4,8 @@
 //! the group's `_id` and protocol version, and never upsert. A new epoch has the next number and
 //! the request's `nonce`.
 //!
-//! The document lists the instances that share a sink's lanes. Its *epoch* identifies that list and
-//! the members' routes, so every change to them starts a new one. Members use their lanes only once
-//! all of them have acknowledged the current epoch.
+//! Every change to the member list or to a member's routes starts a new epoch. See the
+//! [glossary](crate::glossary) for *group* and *epoch*.
 
 use std::time::Duration;
 

@@ -1,8 +1,7 @@
 //! A member's view of its group, and the requests that follow from it.
 //!
-//! A group is one document that lists the instances that share a sink's lanes. Each change to the
-//! list starts a new *epoch*, and members own their lanes only once all have acknowledged it. To
-//! *renew* an epoch is to replace it with a new one, which all must acknowledge again.
+//! See the [glossary](crate::glossary) for *group* and *epoch*, and the [protocol](super) for when
+//! a member renews an epoch.
 
 use super::{
     document::{Epoch, GroupState, Member, Routes, UniqueId},

@@ -1,13 +1,14 @@
 //! The definition of every [`Transition`], as a pure function of a row's state and the time.
 //!
-//! - A *route* leads from an outbox to one sink, and a *delivery* is one row on one route.
-//! - A new row lists no deliveries. Its first transition *routes* it: it lists one as outstanding
-//!   for each route in the sink registry. The row is *published* once none is outstanding.
-//! - A delivered route has no entry. Otherwise a delivery ends as a *dead letter* or as *skipped*.
+//! - A row's first transition lists an outstanding delivery for each route in the registry. The row
+//!   is *published* once none is outstanding.
+//! - A delivered route has no entry. Otherwise a delivery ends as dead or skipped.
 //! - A skipped delivery is *dropped* if it had no consumer. A delivery is *unconfirmed* if another
 //!   program marked the row as published, so that its result is unknown.
-//! - A row is *finished*, and may expire, once no delivery is outstanding, dead or
+//! - A row may expire once no delivery is outstanding, dead or
 //!   [waiting](SkippedDelivery::waits_in).
+//!
+//! See the [glossary](crate::glossary) for *route*, *delivery* and *outstanding*.
 
 use super::{
     Attempt, DeadDelivery, DeliveryUpdate, PARKED, PendingDelivery, RegisteredRoutes, SkipCause,

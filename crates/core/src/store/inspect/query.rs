@@ -1,8 +1,7 @@
 //! The row query behind `list`, `replay`, `discard` and the console.
 //!
-//! A *route* is one label, or one pattern of event names, to one sink. A row has one *delivery* for
-//! each route that carries its event. It lists the outstanding, dead and skipped ones, but not
-//! those that succeeded. A new row lists none, and is outstanding on every registered route.
+//! A row lists its outstanding, dead and skipped deliveries, but not those that succeeded, and none
+//! until it is routed. See the [glossary](crate::glossary) for *route*, *delivery* and *routed*.
 
 use std::{
     sync::{

@@ -5,15 +5,14 @@
 //! other Kafka partitions. The relay's bisection would repeat the accepted ones. So a batch is sent
 //! in *rounds*, each with as many of the remaining records as [`RoundLimits`] allow.
 //!
-//! A *run* is a sequence of messages with the same key that must not overtake each other. A round
-//! has only the first remaining record of each run, unless it goes through the
-//! [gapless producer](crate::kafka::producer). That is a second producer, which fails for
-//! good when a record is refused, so that no later record can overtake it.
+//! A round has only the first remaining record of each run, unless it goes through the
+//! [gapless producer](crate::kafka::producer).
 //!
 //! A record is *purged* if its producer gave it up without an answer from the broker, and
-//! *withheld* if the batch leaves it unsent, for the relay to retry. A Kafka partition is *stalled*
-//! if it has no leader or acknowledges nothing. From its first stall on, the relay treats it as a
-//! partition of the sink, with its own batches and circuit breaker, apart from its topic's.
+//! *withheld* if the batch leaves it unsent, for the relay to retry.
+//!
+//! See the [glossary](toa_outbox_core::glossary) for *run*, and [`stalls`](crate::kafka::stalls)
+//! for stalled partitions.
 
 use std::{collections::HashSet, time::Duration};
 

@@ -1,7 +1,7 @@
-//! The statements that install and remove a trigger, which `init` runs or prints.
+//! The statements that install and remove a [copy trigger](toa_outbox_core::store::copy_trigger),
+//! which `init` runs or prints.
 //!
-//! The trigger copies each insert into an application's own outbox table, the *source*, to ours.
-//! The statements come from one SQL template per dialect, whose placeholders are filled in here.
+//! They come from one SQL template per dialect, whose placeholders are filled in here.
 
 use toa_outbox_core::{
     error::{Error, Result},

@@ -1,7 +1,7 @@
 //! Looks up the types of the source's columns, and says where they make a difference.
 //!
-//! The *source* is the application's own outbox table, which a trigger copies to ours. Its
-//! consumers may be used to the messages that Debezium made of it, so we warn where ours differ.
+//! The consumers of the [source](toa_outbox_core::store::copy_trigger) may be used to the messages
+//! that Debezium made of it, so we warn where ours differ.
 
 use toa_outbox_core::{
     error::{Error, Result},

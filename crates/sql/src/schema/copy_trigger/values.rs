@@ -1,5 +1,5 @@
-//! The SQL expressions with which a trigger turns a row of the *source*, the application's own
-//! outbox table, into a row of our outbox.
+//! The SQL expressions with which a trigger turns a row of the
+//! [source](toa_outbox_core::store::copy_trigger) into a row of our outbox.
 //!
 //! They run in the application's insert, so they must accept any value. And `init --print` does not
 //! connect, so they must accept a column of any type. They therefore copy values as text, which
