@@ -120,6 +120,14 @@
 #![warn(missing_docs, missing_debug_implementations)]
 // Adding a field or a variant must not be a breaking change.
 #![warn(clippy::exhaustive_enums, clippy::exhaustive_structs)]
+#![cfg_attr(
+    not(all(feature = "mongodb", feature = "sql", feature = "amqp")),
+    allow(
+        dead_code,
+        reason = "shared modules have code that only one database or one sink uses. The default \
+                  features check for dead code."
+    )
+)]
 // Users copy imports from examples, and doctests allow unused ones by default.
 #![doc(test(attr(allow(unused), deny(unused_imports))))]
 

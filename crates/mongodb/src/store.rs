@@ -117,7 +117,7 @@ impl Store for MongoStore {
             if rows
                 .next_batch()
                 .await?
-                .is_some_and(|batch| batch.len() > 0)
+                .is_some_and(|batch| batch.row_count() > 0)
             {
                 return Ok(true);
             }

@@ -9,11 +9,13 @@
 //! ```
 //!
 //! Each outbox has its own [state](OutboxState), [dispatchers](Dispatcher) and [completer]. Each
-//! sink has one [worker](pipeline::worker) and one [driver](pipeline::driver) per process.
+//! sink has one [worker](crate::pipeline::worker) and one [driver](crate::pipeline::driver) per
+//! process.
 //!
-//! Only [in-flight rows](pipeline::in_flight) and unwritten outcomes live in memory, so a crash
-//! needs no cleanup. Once the crashed instance's [lease](toa_outbox_core::lease) expires, another
-//! instance takes over its lanes and repeats the unrecorded attempts as their rows become due.
+//! Only [in-flight rows](crate::pipeline::in_flight) and unwritten outcomes live in memory, so a
+//! crash needs no cleanup. Once the crashed instance's [lease](toa_outbox_core::lease) expires,
+//! another instance takes over its lanes and repeats the unrecorded attempts as their rows become
+//! due.
 //!
 //! Shutdown stops the sources, drains the workers and flushes the completers. Only then does it
 //! release the lanes, so no other instance sends a row that is still in flight here.

@@ -8,6 +8,13 @@
 //! [toa-outbox]: https://docs.rs/toa-outbox
 
 #![forbid(unsafe_code)]
+#![cfg_attr(
+    not(all(feature = "amqp", feature = "config")),
+    allow(
+        dead_code,
+        reason = "each sink uses a part of `common`. The default features check for dead code."
+    )
+)]
 
 #[cfg(feature = "amqp")]
 pub mod amqp;

@@ -54,6 +54,7 @@ fn may_have_whitespace(json: &[u8]) -> bool {
 }
 
 /// Counts the values of valid JSON. An empty array or object counts twice.
+#[cfg(feature = "cel")]
 pub(crate) fn count_values(json: &[u8]) -> usize {
     let mut index = 0;
     let mut count = 0;

@@ -261,6 +261,7 @@ impl RawEvent {
     }
 
     /// Returns `true` if decoding the event would produce more than about `limit` values.
+    #[cfg(feature = "cel")]
     pub(crate) fn has_more_values_than(&self, limit: usize) -> bool {
         // Each value takes at least one byte.
         if self.size <= limit {
@@ -463,6 +464,7 @@ fn get<'a>(document: &'a RawDocument, key: &str) -> RawBsonRef<'a> {
 }
 
 /// Counts a validated value and those that it contains.
+#[cfg(feature = "cel")]
 fn count_values(value: RawBsonRef<'_>) -> usize {
     1 + match value {
         RawBsonRef::Array(values) => values.into_iter().flatten().map(count_values).sum(),

@@ -119,7 +119,7 @@ impl MongoStore {
         let first = cursor.next_batch().await?;
         if first
             .as_ref()
-            .is_none_or(|batch| batch.len() < batch_size as usize)
+            .is_none_or(|batch| batch.row_count() < batch_size as usize)
         {
             return Ok(Box::new(Peeked { first, cursor }));
         }

@@ -71,7 +71,11 @@ impl Polls {
         let lanes: Vec<_> = (0..LANES).collect();
         let limit = ReadLimit::rows(1);
         let mut due = self.store.find_due(&lanes, None, limit).await?;
-        if due.next_batch().await?.is_some_and(|batch| batch.len() > 0) {
+        if due
+            .next_batch()
+            .await?
+            .is_some_and(|batch| batch.row_count() > 0)
+        {
             return Ok(true);
         }
         Ok(self.store.stats(RowFilter::Partial, 1).await?.rows > 0)
