@@ -6,8 +6,6 @@
 //!
 //! The relay's pump polls the [lanes](toa_outbox_core::model::lane) of its instance for rows that
 //! are due.
-//!
-//! See the [glossary](toa_outbox_core::glossary) for *instance*.
 
 mod cancel;
 pub(super) mod commit;
