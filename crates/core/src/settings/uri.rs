@@ -21,6 +21,7 @@ const SAFE_PARAMS: [&str; 12] = [
 
 impl super::Settings {
     /// Returns the URIs in `amqp`, of which an element may have several.
+    #[doc(hidden)]
     pub fn amqp_uris(&self) -> Vec<&str> {
         let uris = self.amqp.iter().flat_map(|list| split_uris(list));
         uris.filter(|uri| !uri.is_empty()).collect()
