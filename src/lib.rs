@@ -96,8 +96,8 @@
 //! - `opentelemetry`: propagates the current trace context through events. The binary also exports
 //!   delivery spans over OTLP.
 //!
-//! The crates whose types appear in this API, such as `mongodb`, `bson` and `sqlx`, are re-exported.
-//! Use them through `toa_outbox` to get matching versions.
+//! The crates whose types appear in this API, such as `mongodb`, `bson` and `sqlx`, are
+//! re-exported. Use them through `toa_outbox` to get matching versions.
 //!
 //! # Platforms
 //!

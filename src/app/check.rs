@@ -364,8 +364,8 @@ impl Inspection {
     }
 
     /// Returns the reasons why a relay with `config` would fail to start on `database`. Runs those
-    /// [startup checks](toa_outbox_relay::relay::attach::check) that depend on the database, and changes
-    /// nothing.
+    /// [startup checks](toa_outbox_relay::relay::attach::check) that depend on the database, and
+    /// changes nothing.
     pub(super) async fn startup_failures(
         &self,
         config: &Config,

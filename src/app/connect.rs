@@ -107,7 +107,8 @@ pub(crate) fn validate_url(url: &str, schema: &mut Option<String>) -> Result<(),
     Err(ConnectError::InvalidUrl(NO_MONGODB.into()))
 }
 
-/// Returns the [kind](toa_outbox_core::store::database::Capabilities::kind) of the database that a valid URL names.
+/// Returns the [kind](toa_outbox_core::store::database::Capabilities::kind) of the database that a
+/// valid URL names.
 pub(crate) fn url_kind(url: &str) -> &'static str {
     #[cfg(feature = "sql")]
     if let Some(dialect) = dialect(url) {

@@ -1,4 +1,5 @@
-//! The web console: an HTML interface to [`admin`](toa_outbox_relay::admin), mirrored as JSON under `/api`.
+//! The web console: an HTML interface to [`admin`](toa_outbox_relay::admin), mirrored as JSON under
+//! `/api`.
 //!
 //! Pages are rendered on the server and work without JavaScript.
 

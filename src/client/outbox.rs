@@ -307,8 +307,8 @@ impl Outbox {
     /// to a second to release its lanes. Other instances, or the next start, deliver the remaining
     /// rows and any written later.
     ///
-    /// If the outbox has only just been opened and has a backlog, up to half of that timeout goes to
-    /// its first poll. A program that exits at once thus also sends rows that earlier runs left.
+    /// If the outbox has only just been opened and has a backlog, up to half of that timeout goes
+    /// to its first poll. A program that exits at once thus also sends rows that earlier runs left.
     pub async fn shutdown(&self) -> ShutdownReport {
         match &self.inner.mode {
             Mode::Relayed(relay, attached) => relay.shutdown_after_poll(attached).await,

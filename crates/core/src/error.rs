@@ -149,7 +149,8 @@ pub enum Error {
         limit: usize,
     },
 
-    /// The [backlog limit](crate::settings::Settings::backlog_limit) is reached. The row was not written.
+    /// The [backlog limit](crate::settings::Settings::backlog_limit) is reached. The row was not
+    /// written.
     #[error(
         "backlog limit of {limit} reached, row not written; retry after the backlog drains, or raise TOA_OUTBOX_BACKLOG_LIMIT (on SQLite, also `init --max-size`)"
     )]

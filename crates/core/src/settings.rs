@@ -69,8 +69,8 @@ pub struct Settings {
     pub amqp_cert: Option<PathBuf>,
     /// PEM file with the client private key. Set by `TOA_OUTBOX_AMQP_KEY`.
     pub amqp_key: Option<PathBuf>,
-    /// The value of [`SinkOptions::mandatory`](crate::sink::options::SinkOptions::mandatory) for the sinks that do
-    /// not set it. Set by `TOA_OUTBOX_MANDATORY`.
+    /// The value of [`SinkOptions::mandatory`](crate::sink::options::SinkOptions::mandatory) for
+    /// the sinks that do not set it. Set by `TOA_OUTBOX_MANDATORY`.
     pub mandatory: Option<bool>,
     /// Poll interval of the pump, from 10 ms to 1 hour. Defaults to 5 s and determines
     /// [`gap`](Self::gap). Set by `TOA_OUTBOX_INTERVAL`.
@@ -118,10 +118,11 @@ pub struct Settings {
     /// if the whole backlog is waiting for that handler.
     #[serde(deserialize_with = "de::from_str")]
     pub backlog_limit: Option<BacklogLimit>,
-    /// Restricts which [labels](crate::routing::label::Label) and named events a component publishes to the default
-    /// sink, `amqp`. A component without an entry publishes all of them, and one that lists nothing
-    /// but labels still publishes all named events. Set by `TOA_EVENTS_<NAMESPACE>_<NAME>`
-    /// (space-separated), with `_` in place of `-` and `.`. That variable's name is the map's key.
+    /// Restricts which [labels](crate::routing::label::Label) and named events a component
+    /// publishes to the default sink, `amqp`. A component without an entry publishes all of them,
+    /// and one that lists nothing but labels still publishes all named events. Set by
+    /// `TOA_EVENTS_<NAMESPACE>_<NAME>` (space-separated), with `_` in place of `-` and `.`. That
+    /// variable's name is the map's key.
     ///
     /// Names are case-sensitive. Quotes, brackets, commas and wildcards are refused. If a list
     /// selects nothing while other events pass by, the health report has the issue `unselected`.
@@ -135,8 +136,8 @@ pub struct Settings {
     #[serde(skip)]
     pub confirm_timeout: Duration,
     /// Timeout for one handler call, or one batch of a sink that sets no
-    /// [`Limits::timeout`](crate::sink::Limits::timeout). Webhooks and RabbitMQ have their own timeouts.
-    /// Defaults to 30 s.
+    /// [`Limits::timeout`](crate::sink::Limits::timeout). Webhooks and RabbitMQ have their own
+    /// timeouts. Defaults to 30 s.
     #[serde(skip)]
     pub sink_timeout: Duration,
     /// How long rows wait for a handler that no instance runs, before it

@@ -64,10 +64,10 @@ use options::SinkOptions;
 /// fails with `Retry`.
 ///
 /// The relay then sends one message as a probe, after the requested delay or after a backoff that
-/// doubles from 100 ms up to the poll [interval](crate::settings::Settings::interval). The probe varies, so a
-/// poison message cannot keep the breaker open. A delivered probe closes it, and the number of
-/// messages in flight doubles with each round trip until it reaches the limits. While nothing is
-/// delivered, the failing events take turns to send a probe.
+/// doubles from 100 ms up to the poll [interval](crate::settings::Settings::interval). The probe
+/// varies, so a poison message cannot keep the breaker open. A delivered probe closes it, and the
+/// number of messages in flight doubles with each round trip until it reaches the limits. While
+/// nothing is delivered, the failing events take turns to send a probe.
 ///
 /// # Panics
 ///

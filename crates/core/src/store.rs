@@ -121,8 +121,8 @@ pub trait Store: Backlog + InheritedRows + Inspector + Schema {
         limit: ReadLimit,
     ) -> Result<Box<dyn RowCursor>>;
 
-    /// Returns `false` only if no row is unpublished, other than those whose `pending` time is after
-    /// `until`. This is the cheapest query of an idle outbox.
+    /// Returns `false` only if no row is unpublished, other than those whose `pending` time is
+    /// after `until`. This is the cheapest query of an idle outbox.
     async fn may_have_work(&self, until: i64) -> Result<bool>;
 
     /// Returns the rows of one class, in any order.

@@ -113,8 +113,8 @@ impl Amqp {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Setting`](toa_outbox_core::error::Error::Setting) if no URI is set, or if a setting such as
-    /// a URI, certificate or key is invalid.
+    /// Returns [`Error::Setting`](toa_outbox_core::error::Error::Setting) if no URI is set, or if a
+    /// setting such as a URI, certificate or key is invalid.
     pub fn start(settings: &Settings) -> Result<Self> {
         settings.validate("builder")?;
 

@@ -64,8 +64,9 @@ const RETRY_DELAYS: [Duration; 2] = [Duration::from_millis(50), Duration::from_m
 ///
 /// A FIFO queue or topic has no default options. Pass it to
 /// `Builder::sink_with`, usually with [`SinkOptions::key_order`]. Its
-/// deduplication id is a hash of the message, so it drops retries for five minutes, but not replays.
-/// A standard queue or topic reorders messages, so opening an outbox fails if it is given an order.
+/// deduplication id is a hash of the message, so it drops retries for five minutes, but not
+/// replays. A standard queue or topic reorders messages, so opening an outbox fails if it is given
+/// an order.
 pub struct Aws {
     client: Client,
     builder: AwsBuilder,

@@ -42,8 +42,9 @@ pub struct Context<'a> {
 
 /// A configured sink that has not been started.
 ///
-/// Errors about a key are [`Error::Setting`](toa_outbox_core::error::Error::Setting) with the bare key as the name,
-/// and the caller adds where it was set. Nothing that is returned may contain a secret.
+/// Errors about a key are [`Error::Setting`](toa_outbox_core::error::Error::Setting) with the bare
+/// key as the name, and the caller adds where it was set. Nothing that is returned may contain a
+/// secret.
 #[async_trait]
 pub trait Target: Send + Sync {
     /// Returns the effective settings for the `config` command, as an object. Its `to` says where
@@ -58,8 +59,9 @@ pub trait Target: Send + Sync {
         OrderSupport::Optional
     }
 
-    /// Returns the value of [`SinkOptions::mandatory`](toa_outbox_core::sink::options::SinkOptions::mandatory), if the kind
-    /// has that setting.
+    /// Returns the value of
+    /// [`SinkOptions::mandatory`](toa_outbox_core::sink::options::SinkOptions::mandatory), if the
+    /// kind has that setting.
     fn mandatory(&self) -> Option<bool> {
         None
     }

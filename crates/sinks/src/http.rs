@@ -156,9 +156,9 @@ pub struct Http {
 impl Http {
     /// Returns a builder for an `http://` or `https://` URL, which must not contain credentials.
     ///
-    /// The path and the query may be a [`Template`](toa_outbox_core::routing::template::Template), such as
-    /// `https://partner.example/hooks/{label}`. Its values are percent-encoded. That requires a
-    /// [batch size](HttpBuilder::batch_size) of 1.
+    /// The path and the query may be a [`Template`](toa_outbox_core::routing::template::Template),
+    /// such as `https://partner.example/hooks/{label}`. Its values are percent-encoded. That
+    /// requires a [batch size](HttpBuilder::batch_size) of 1.
     pub fn builder(url: impl Into<String>) -> HttpBuilder {
         HttpBuilder::new(HttpConfig {
             url: url.into(),

@@ -1,4 +1,5 @@
-//! The overview's list of [causes](toa_outbox_relay::admin::causes), each with a button for its remedy.
+//! The overview's list of [causes](toa_outbox_relay::admin::causes), each with a button for its
+//! remedy.
 
 use maud::{Markup, html};
 use toa_outbox_core::{

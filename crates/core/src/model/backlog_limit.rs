@@ -9,7 +9,8 @@ use crate::{
     util::text::plural,
 };
 
-/// The maximum backlog size. See [`Settings::backlog_limit`](crate::settings::Settings::backlog_limit).
+/// The maximum backlog size. See
+/// [`Settings::backlog_limit`](crate::settings::Settings::backlog_limit).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum BacklogLimit {

@@ -10,7 +10,8 @@ use bson::{Bson, Document, doc};
 pub struct Change {
     /// The complete entity before the change, or `None` if it was just created.
     pub origin: Option<Document>,
-    /// The entity after the change, including its [version](crate::model::entity_fields::EntityFields).
+    /// The entity after the change, including its
+    /// [version](crate::model::entity_fields::EntityFields).
     pub state: Document,
     /// Extra data that the operation attached to the event. Not stored in the entity.
     pub trailers: Bson,

@@ -53,7 +53,8 @@ pub struct RawEvent {
     /// `None` for an entity change.
     name: Option<Arc<str>>,
     payload: Payload,
-    /// The default payload of a [`Payload::Bson`] as plain JSON, if validating it has produced that.
+    /// The default payload of a [`Payload::Bson`] as plain JSON, if validating it has produced
+    /// that.
     json: Option<Bytes>,
     /// Null for a [`Payload::Bson`], which contains its key.
     key: RawBson,

@@ -7,7 +7,8 @@ use crate::{
     util::clock::{format_duration, parse_duration},
 };
 
-/// How long published rows are kept. See [`Settings::retention`](crate::settings::Settings::retention).
+/// How long published rows are kept. See
+/// [`Settings::retention`](crate::settings::Settings::retention).
 ///
 /// ```
 /// # use std::time::Duration;

@@ -18,9 +18,9 @@ const WEBHOOK_DELAY_MINUTES: [u64; 7] = [1, 5, 30, 2 * 60, 6 * 60, 12 * 60, 24 *
 ///
 /// Only a failure of the individual message counts as an attempt, not a failed batch or an
 /// [unavailable](crate::sink::BatchError::Unavailable) destination. A
-/// [rejected](crate::sink::Outcome::Reject) message is dead-lettered immediately, except as described for
-/// [`forever`](Self::forever) and [`webhook`](Self::webhook). A dead letter stays in the outbox
-/// until it is replayed or discarded.
+/// [rejected](crate::sink::Outcome::Reject) message is dead-lettered immediately, except as
+/// described for [`forever`](Self::forever) and [`webhook`](Self::webhook). A dead letter stays in
+/// the outbox until it is replayed or discarded.
 ///
 /// ```
 /// use std::time::Duration;

@@ -138,7 +138,8 @@ impl Component {
     /// - The entity fields become `id`, `VERSION` and `DELETED`.
     /// - The labels become Toa's `created`, `updated`, `deleted` and `sync`, and `custom_events`.
     ///   As in Toa, a deletion is also `updated`. A custom event replaces the label of its name.
-    /// - RabbitMQ sinks send [Toa's envelope](crate::routing::envelope::Envelope::Toa), unless they have another.
+    /// - RabbitMQ sinks send [Toa's envelope](crate::routing::envelope::Envelope::Toa), unless they
+    ///   have another.
     /// - Rows that wait only for Toa's `events` destination are delivered and finished.
     ///
     /// `custom_events` must have a label for **every** event that the Toa component defines. Rows

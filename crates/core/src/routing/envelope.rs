@@ -27,11 +27,12 @@ pub enum Envelope {
     /// - `trail` is copied from a row that Toa wrote, if it has one.
     /// - `telemetry` is the event's `traceparent` header, if it has one.
     ///
-    /// Rendering fails for a binary payload, and for an [`Encoding`](crate::routing::encoding::Encoding) that is not
-    /// JSON.
+    /// Rendering fails for a binary payload, and for an
+    /// [`Encoding`](crate::routing::encoding::Encoding) that is not JSON.
     Toa,
     /// [`Toa`](Self::Toa) for a row that Toa manages, and for a component that was
-    /// [taken over from Toa](crate::routing::component::Component::take_over_from_toa). Otherwise [`None`](Self::None).
+    /// [taken over from Toa](crate::routing::component::Component::take_over_from_toa). Otherwise
+    /// [`None`](Self::None).
     Auto,
 }
 

@@ -162,8 +162,8 @@ impl Message {
         Some((&self.row.sequence.as_ref()?.key, self.sequence()?))
     }
 
-    /// Returns the sink's rendered [destination](crate::routing::format::Format::destination), such as an exchange
-    /// or a topic. It is empty if the sink has no such template.
+    /// Returns the sink's rendered [destination](crate::routing::format::Format::destination), such
+    /// as an exchange or a topic. It is empty if the sink has no such template.
     pub fn destination(&self) -> &str {
         &self.address.destination
     }
@@ -173,8 +173,8 @@ impl Message {
         self.partition.as_deref().unwrap_or(self.destination())
     }
 
-    /// Returns the sink's rendered [routing key](crate::routing::format::Format::routing_key), or `None` if the sink
-    /// has no such template or it evaluates to null.
+    /// Returns the sink's rendered [routing key](crate::routing::format::Format::routing_key), or
+    /// `None` if the sink has no such template or it evaluates to null.
     pub fn routing_key(&self) -> Option<&str> {
         self.address.routing_key.as_deref()
     }
@@ -212,7 +212,8 @@ impl Message {
         Date(millis).to_rfc3339()
     }
 
-    /// Returns the event's headers, merged with [those of the sink](crate::routing::format::Format::header).
+    /// Returns the event's headers, merged with
+    /// [those of the sink](crate::routing::format::Format::header).
     pub fn headers(&self) -> &Document {
         match &self.address.headers {
             Some(headers) => &headers.merged,
@@ -254,7 +255,8 @@ impl Message {
     /// Returns the entity change, or `None` for a named event.
     ///
     /// The first call decodes the change, which then stays in memory with the row and does not
-    /// count towards [`Settings::max_in_flight_bytes`](crate::settings::Settings::max_in_flight_bytes).
+    /// count towards
+    /// [`Settings::max_in_flight_bytes`](crate::settings::Settings::max_in_flight_bytes).
     pub fn change(&self) -> Option<&Change> {
         self.row.event.change()
     }
@@ -298,7 +300,8 @@ impl Message {
         self.replays
     }
 
-    /// Returns the row's opaque position in [commit order](crate::sink::options::SinkOptions::commit_order).
+    /// Returns the row's opaque position in
+    /// [commit order](crate::sink::options::SinkOptions::commit_order).
     ///
     /// Returns `None` for unordered sinks, for replays, and for rows that predate the sink.
     pub fn position(&self) -> Option<&str> {

@@ -17,7 +17,8 @@ use crate::{
 /// In bytes. A shorter key could be brute-forced.
 const MIN_KEY_LEN: usize = 16;
 
-/// Removes or hashes an event field. See [`Component::redact`](crate::routing::component::Component::redact).
+/// Removes or hashes an event field. See
+/// [`Component::redact`](crate::routing::component::Component::redact).
 ///
 /// The field is a dotted path such as `state.email`, `payload.card.number`, `trailers` or `key`.
 /// Paths apply to every element of an array. Missing fields are ignored, and a field with a dot in

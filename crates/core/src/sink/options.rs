@@ -83,8 +83,8 @@ impl OrderSupport {
 
 /// What a sink does with its backlog after an outage. See [`SinkOptions::after_outage`].
 ///
-/// An outage is an opening of the sink's [circuit breaker](crate::sink::Sink#circuit-breaker), except for
-/// a single request to slow down. It is not remembered across restarts.
+/// An outage is an opening of the sink's [circuit breaker](crate::sink::Sink#circuit-breaker),
+/// except for a single request to slow down. It is not remembered across restarts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
@@ -161,10 +161,11 @@ impl SinkOptions {
     /// Delivers the events of each key in commit order, and different keys concurrently.
     ///
     /// The outbox's writers must number their rows; see
-    /// [`Component::ordered`](crate::routing::component::Component::ordered). A key's next row is sent once the
-    /// previous one is accepted or dead-lettered, and the results are stored in batches. A crash
-    /// therefore repeats a key's [latest rows](Self::max_in_flight_per_key), in order. A failing row
-    /// blocks only its key, until it is dead-lettered. With [`RetryPolicy::forever`], it never is.
+    /// [`Component::ordered`](crate::routing::component::Component::ordered). A key's next row is
+    /// sent once the previous one is accepted or dead-lettered, and the results are stored in
+    /// batches. A crash therefore repeats a key's [latest rows](Self::max_in_flight_per_key), in
+    /// order. A failing row blocks only its key, until it is dead-lettered. With
+    /// [`RetryPolicy::forever`], it never is.
     ///
     /// Replays, scheduled events and events without a key bypass the order. So do rows that have a
     /// key but no sequence number, and the sink then reports itself as degraded.
@@ -210,8 +211,8 @@ impl SinkOptions {
     /// every 5 s, or continuously while there are more. A row that fails or is rejected blocks the
     /// sink until it is accepted, or until an operator deletes or discards it.
     ///
-    /// If the oplog rolls over while the sink has a backlog, the sink is paused. Resuming it delivers
-    /// those rows in id order.
+    /// If the oplog rolls over while the sink has a backlog, the sink is paused. Resuming it
+    /// delivers those rows in id order.
     pub fn audit() -> Self {
         Self {
             order: Order::Audit,
@@ -220,8 +221,8 @@ impl SinkOptions {
     }
 
     /// Limits the rows of one key that are sent before their results are stored. Applies only to
-    /// [`key_order`](Self::key_order). Defaults to the sink's [batch size](crate::sink::Limits::batch_size).
-    /// A zero counts as one.
+    /// [`key_order`](Self::key_order). Defaults to the sink's
+    /// [batch size](crate::sink::Limits::batch_size). A zero counts as one.
     ///
     /// A crash repeats up to this many rows of a key: 1, 2, 3, 1, 2, 3. With 1, it repeats only the
     /// latest: 1, 2, 2, 3.
@@ -279,8 +280,8 @@ impl SinkOptions {
         self
     }
 
-    /// Sets what happens to an [unroutable](crate::sink::Outcome::Unroutable) message, such as one that
-    /// no RabbitMQ queue is bound for. Overrides
+    /// Sets what happens to an [unroutable](crate::sink::Outcome::Unroutable) message, such as one
+    /// that no RabbitMQ queue is bound for. Overrides
     /// [`Settings::mandatory`](crate::settings::Settings::mandatory).
     ///
     /// - By default it waits outside the backlog, and is sent once its

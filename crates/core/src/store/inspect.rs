@@ -203,7 +203,8 @@ impl RowSummary {
         !self.is_published || (!self.is_settled() && self.dead.is_empty())
     }
 
-    /// Returns `true` if the row is finished, or would be but for messages that wait for a consumer.
+    /// Returns `true` if the row is finished, or would be but for messages that wait for a
+    /// consumer.
     pub fn is_settled(&self) -> bool {
         self.is_published
             && (self.published_at.is_some()

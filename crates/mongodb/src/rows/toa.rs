@@ -4,8 +4,8 @@
 //! `published` once that is empty. Finishing such a row would take it from those destinations, so
 //! we never modify it. Only ordered sinks deliver it, and only their cursors record that.
 //!
-//! In an outbox that was [taken over](toa_outbox_core::store::StoreOptions::takes_over), a row that waits for
-//! nothing but Toa's events is ours, and our first update removes its array.
+//! In an outbox that was [taken over](toa_outbox_core::store::StoreOptions::takes_over), a row that
+//! waits for nothing but Toa's events is ours, and our first update removes its array.
 
 use bson::{Bson, Document, RawDocument, doc};
 use mongodb::{IndexModel, options::UpdateModifications};

@@ -126,7 +126,8 @@ impl Delivery {
         ended.map(Into::into)
     }
 
-    /// Returns what happened so far, oldest first. Only [`Admin::show`](super::Admin::show) loads it.
+    /// Returns what happened so far, oldest first. Only [`Admin::show`](super::Admin::show) loads
+    /// it.
     pub fn timeline(&self) -> &[TimelineEntry] {
         &self.timeline
     }

@@ -69,8 +69,8 @@ impl RowDetails {
     /// MongoDB row, with the event under `event`.
     ///
     /// That is `{ name, key, payload }` for a named event, and `{ origin, state, trailers, input }`
-    /// for a change. Fields were [redacted](toa_outbox_core::routing::redact::Redact) before they were stored. A [`Value`]
-    /// rounds the numbers of a SQL payload to 64 bits.
+    /// for a change. Fields were [redacted](toa_outbox_core::routing::redact::Redact) before they
+    /// were stored. A [`Value`] rounds the numbers of a SQL payload to 64 bits.
     pub fn fields(&self) -> &Value {
         &self.fields
     }

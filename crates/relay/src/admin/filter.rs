@@ -24,7 +24,8 @@ impl Filter {
         Self::default()
     }
 
-    /// Selects the row with this id, as text or as a [`RowId`](toa_outbox_core::model::row::RowId). Can be repeated.
+    /// Selects the row with this id, as text or as a [`RowId`](toa_outbox_core::model::row::RowId).
+    /// Can be repeated.
     pub fn id(mut self, id: impl ToString) -> Self {
         self.query.ids.push(id.to_string());
         self
@@ -72,8 +73,8 @@ impl Filter {
 
     /// Selects the rows with this ordering key, event key or entity id, in sequence order.
     ///
-    /// Pass it as [listed](super::ListedRow::key). If it is [redacted](toa_outbox_core::routing::redact::Redact), that is its
-    /// hash.
+    /// Pass it as [listed](super::ListedRow::key). If it is
+    /// [redacted](toa_outbox_core::routing::redact::Redact), that is its hash.
     pub fn key(mut self, key: impl Into<String>) -> Self {
         self.query.key = Some(key.into());
         self

@@ -39,7 +39,8 @@ pub struct ListedRow {
     pub finished_at: Option<SystemTime>,
     /// When the deliveries to the filter's sink and events ended, if it names any and they have.
     pub ended_at: Option<SystemTime>,
-    /// Why the row is unreadable. Checked only when listing ids, `Backlog`, `Pending` or `Unreadable`.
+    /// Why the row is unreadable. Checked only when listing ids, `Backlog`, `Pending` or
+    /// `Unreadable`.
     pub problem: Option<String>,
     /// The deliveries that the row records, to any sink, except the delivered ones. Empty if no
     /// relay has handled the row yet, in which case every sink has the row's `state`.
@@ -79,7 +80,8 @@ pub struct OutboxStatus {
     pub backlog: u64,
     /// The rows that are scheduled for later.
     pub scheduled: u64,
-    /// How long the oldest row of the backlog has been due, in whole seconds. `None` if none is due.
+    /// How long the oldest row of the backlog has been due, in whole seconds. `None` if none is
+    /// due.
     pub lag: Option<Duration>,
     /// The sinks that are registered for the outbox.
     pub sinks: Vec<SinkSummary>,

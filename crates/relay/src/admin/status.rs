@@ -50,8 +50,8 @@ use crate::{
 /// The number of outboxes queried concurrently.
 const CONCURRENCY: usize = 8;
 
-/// The backlogs of the outboxes that are [idle](toa_outbox_core::store::backlog::Backlog::idle_backlog), by
-/// table.
+/// The backlogs of the outboxes that are
+/// [idle](toa_outbox_core::store::backlog::Backlog::idle_backlog), by table.
 pub type IdleOutboxes<'a> = BTreeMap<&'a str, LaneBacklog>;
 
 pub struct Status {

@@ -1,7 +1,7 @@
 //! Decides when a sink is called, and with how many messages, for every sink and ordering mode.
 //!
-//! A caller offers the messages it wants to send next and gets a [`BatchSlot`] for a prefix of them,
-//! once the pause state, circuit breaker, concurrency limit and rate limit allow it. The
+//! A caller offers the messages it wants to send next and gets a [`BatchSlot`] for a prefix of
+//! them, once the pause state, circuit breaker, concurrency limit and rate limit allow it. The
 //! [worker](super::worker) does so for unordered rows, and each
 //! [ordered stream](crate::source::commit_order) for its own.
 //!

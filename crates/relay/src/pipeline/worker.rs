@@ -221,7 +221,8 @@ impl Worker {
                 () = &mut monitor => {}
                 Some(finished) = sending.next() => {
                     queues.finish(finished);
-                    // Batches often end together, and their outcomes are cheaper to pass on at once.
+                    // Batches often end together, and their outcomes are cheaper to pass on at
+                    // once.
                     while let Some(Some(finished)) = sending.next().now_or_never() {
                         queues.finish(finished);
                     }

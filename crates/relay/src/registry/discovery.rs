@@ -227,8 +227,8 @@ impl Candidate {
 ///
 /// # Errors
 ///
-/// [`Error::Store`](toa_outbox_core::error::Error::Store) if the collections cannot be listed, if none of them can
-/// be read, or if the registry cannot be.
+/// [`Error::Store`](toa_outbox_core::error::Error::Store) if the collections cannot be listed, if
+/// none of them can be read, or if the registry cannot be.
 pub async fn discover(
     database: &DatabaseRef,
     is_known: impl Fn(&str) -> bool + Sync,

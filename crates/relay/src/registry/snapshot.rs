@@ -257,7 +257,8 @@ impl RegistrySnapshot {
         self.outboxes.get(outbox)
     }
 
-    /// Returns `true` if an operator has announced a replay in `outbox`, which may still be running.
+    /// Returns `true` if an operator has announced a replay in `outbox`, which may still be
+    /// running.
     pub(crate) fn is_replaying(&self, outbox: &str) -> bool {
         self.outbox(outbox)
             .is_some_and(|record| record.replaying_until > self.read_at)

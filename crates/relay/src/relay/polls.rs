@@ -1,8 +1,8 @@
 //! Runs the polls of an outbox on demand, and lets a program that exits at once send the rows that
 //! earlier invocations have left.
 //!
-//! Its own events are sent on commit, but older rows only by a poll or a probe, which need lanes and
-//! a connected sink. Without a wait for those, such a program would never send them.
+//! Its own events are sent on commit, but older rows only by a poll or a probe, which need lanes
+//! and a connected sink. Without a wait for those, such a program would never send them.
 
 use std::sync::Arc;
 

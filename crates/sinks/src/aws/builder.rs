@@ -63,8 +63,9 @@ impl AwsBuilder {
 
     /// Sets the message group. A value other than 1 to 128 visible ASCII characters is hashed.
     ///
-    /// In a FIFO queue or topic, it defaults to the event's [key](toa_outbox_core::routing::message::Message::key). A standard
-    /// one has none by default, and uses it to share the queue fairly between tenants.
+    /// In a FIFO queue or topic, it defaults to the event's
+    /// [key](toa_outbox_core::routing::message::Message::key). A standard one has none by default,
+    /// and uses it to share the queue fairly between tenants.
     pub fn message_group(mut self, template: Template) -> Self {
         self.format.routing_key = Some(template.named("message_group"));
         self

@@ -35,7 +35,8 @@ const MAX_NAME_BYTES: usize = 256;
 /// The precision of a `Number` attribute.
 const MAX_DIGITS: usize = 38;
 
-/// The headers that no filter policy is likely to read, in the order in which they keep an attribute.
+/// The headers that no filter policy is likely to read, in the order in which they keep an
+/// attribute.
 const TRACE_HEADERS: [&str; 3] = ["traceparent", "tracestate", "baggage"];
 
 pub(super) struct Entry<'a> {

@@ -216,8 +216,8 @@ impl HttpBuilder {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Setting`](toa_outbox_core::error::Error::Setting) if a setting or file is invalid, or if a
-    /// header is set twice. The error never contains credentials or the URL.
+    /// Returns [`Error::Setting`](toa_outbox_core::error::Error::Setting) if a setting or file is
+    /// invalid, or if a header is set twice. The error never contains credentials or the URL.
     pub fn build(mut self) -> Result<Http> {
         let config = self.config;
         let url = parse_url(&config.url)?;

@@ -238,8 +238,8 @@ impl KafkaBuilder {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Setting`](toa_outbox_core::error::Error::Setting) if a setting, property or file is invalid.
-    /// The error never contains a password or the value of a property.
+    /// Returns [`Error::Setting`](toa_outbox_core::error::Error::Setting) if a setting, property or
+    /// file is invalid. The error never contains a password or the value of a property.
     pub fn build(self) -> Result<Kafka> {
         self.check_settings()?;
 

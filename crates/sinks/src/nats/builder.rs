@@ -158,8 +158,8 @@ impl NatsBuilder {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Setting`](toa_outbox_core::error::Error::Setting) if a setting or file is invalid. The error
-    /// never contains credentials.
+    /// Returns [`Error::Setting`](toa_outbox_core::error::Error::Setting) if a setting or file is
+    /// invalid. The error never contains credentials.
     ///
     /// # Panics
     ///

@@ -1,4 +1,5 @@
-//! Evaluates [`RowQuery::condition`](toa_outbox_core::store::inspect::RowQuery::condition) on a row's fields.
+//! Evaluates [`RowQuery::condition`](toa_outbox_core::store::inspect::RowQuery::condition) on a
+//! row's fields.
 //!
 //! The server cannot do that, because a payload may be text that it does not accept as JSON.
 

@@ -48,8 +48,9 @@ use crate::{
 /// The size limit of a payload with its headers. A larger row is malformed, and is never read.
 pub(super) const MAX_BYTES: usize = 16 << 20;
 
-/// An expression for a row's [`Stamp`](toa_outbox_core::model::row::Stamp): 20 bits of `id` and 42 of
-/// `created_at`. The time tells a row from a former one, and the id from one of the same statement.
+/// An expression for a row's [`Stamp`](toa_outbox_core::model::row::Stamp): 20 bits of `id` and 42
+/// of `created_at`. The time tells a row from a former one, and the id from one of the same
+/// statement.
 pub(crate) const STAMP: &str = "(id % 1048576 * 4398046511104 + created_at % 4398046511104)";
 
 /// What to read of a row.

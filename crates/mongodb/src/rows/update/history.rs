@@ -1,6 +1,7 @@
 //! Writes a row's [history](toa_outbox_core::model::transition::history) within its update.
 //!
-//! Stages [collect](add_notes) new entries in a temporary field, and [`append`] moves them to `history`.
+//! Stages [collect](add_notes) new entries in a temporary field, and [`append`] moves them to
+//! `history`.
 
 use bson::{Bson, Document, doc};
 use toa_outbox_core::model::transition::{

@@ -84,7 +84,8 @@ impl Unselected {
             }
         }
 
-        // Nothing remembers the rare events of other sinks, so only the spelling can show a mistake.
+        // Nothing remembers the rare events of other sinks, so only the spelling can show a
+        // mistake.
         if sink.sink != DEFAULT_SINK {
             unused.retain(|name| is_misspelled(name, &missed));
         }

@@ -594,8 +594,8 @@ impl<T> Keys<T> {
         queued
     }
 
-    /// Returns the first row of the run that [`pop_run`](Self::pop_run) would take, if more rows may
-    /// be in flight.
+    /// Returns the first row of the run that [`pop_run`](Self::pop_run) would take, if more rows
+    /// may be in flight.
     pub(crate) fn peek_run(&self) -> Option<&Loaded<T>> {
         let name = self
             .ready

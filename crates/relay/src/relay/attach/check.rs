@@ -1,8 +1,9 @@
 //! The conditions under which a relay starts. Testing them changes nothing.
 //!
-//! There is one function per scope: [`Database::check_relay`](toa_outbox_core::store::Database::check_relay),
-//! [`orders`], [`route_limit`], [`streams`], [`routes`] and [`outbox`]. A starting relay stops at
-//! their first failure, and a [`DryRun`] lists them all, so a new check belongs in one of them.
+//! There is one function per scope:
+//! [`Database::check_relay`](toa_outbox_core::store::Database::check_relay), [`orders`],
+//! [`route_limit`], [`streams`], [`routes`] and [`outbox`]. A starting relay stops at their first
+//! failure, and a [`DryRun`] lists them all, so a new check belongs in one of them.
 
 use toa_outbox_core::{
     error::{Error, Result},

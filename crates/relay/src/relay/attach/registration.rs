@@ -148,8 +148,9 @@ impl Activation {
 ///
 /// # Errors
 ///
-/// [`Error::Setting`](toa_outbox_core::error::Error::Setting) if a sink is registered with a conflicting order, and
-/// [`Error::Store`](toa_outbox_core::error::Error::Store) if the registry or such an outbox cannot be written.
+/// [`Error::Setting`](toa_outbox_core::error::Error::Setting) if a sink is registered with a
+/// conflicting order, and [`Error::Store`](toa_outbox_core::error::Error::Store) if the registry or
+/// such an outbox cannot be written.
 pub(super) async fn register(
     cache: &RegistryCache,
     requests: &[RegistrationRequest],

@@ -149,7 +149,8 @@ impl Values<'_> {
         format!("nullif(least(greatest(ceil({due}), {now}), {MAX_TIME}), {now})")
     }
 
-    /// Replaces what [`event_name_error`](toa_outbox_core::model::event::event_name_error) would refuse.
+    /// Replaces what [`event_name_error`](toa_outbox_core::model::event::event_name_error) would
+    /// refuse.
     fn name(&self) -> String {
         let Some(column) = &self.trigger.name else {
             return format!("'{DEFAULT_NAME}'");
