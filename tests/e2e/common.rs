@@ -1,4 +1,4 @@
-//! What the tests share beyond `test_support`, which does not depend on this crate.
+//! What several features of this package share.
 
 /// Writes a certificate of X.509 version 1, as `openssl x509 -req` made them before OpenSSL 3.2,
 /// and then an unrelated key.

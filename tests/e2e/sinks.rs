@@ -1,4 +1,4 @@
-//! Every kind of sink against a real or faulty destination, and the conformance suite.
+//! Every kind of sink against a real or faulty destination.
 
 mod amqp;
 mod declared;

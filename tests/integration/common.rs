@@ -1,4 +1,4 @@
-//! What the tests share beyond `test_support`, which does not depend on this crate.
+//! What the tests share beyond `test_support`, which does not depend on the library.
 
 mod collector;
 mod library;

@@ -1,4 +1,6 @@
-//! The promises of the library and the binary, tested from outside. Each module is a feature.
+//! The promises of the library, alone and beside the binary, tested from outside. Each module is a
+//! feature. A test that only runs the binary belongs in `tests/e2e`, unless it needs the client of
+//! Kafka, NATS or AWS.
 //!
 //! A test of behavior that the stores share runs on all of them; see `test_support::store_test`.
 //! Its tags select the tier. Plain `cargo test` runs only the tests that need no server.

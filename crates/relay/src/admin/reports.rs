@@ -39,7 +39,7 @@ pub struct ListedRow {
     pub finished_at: Option<SystemTime>,
     /// When the deliveries to the filter's sink and events ended, if it names any and they have.
     pub ended_at: Option<SystemTime>,
-    /// Why the row is unreadable. Checked only when listing ids, `Backlog`, `Pending` or
+    /// Why the row is unreadable. Checked only when listing ids, `All`, `Backlog`, `Pending` or
     /// `Unreadable`.
     pub problem: Option<String>,
     /// The deliveries that the row records, to any sink, except the delivered ones. Empty if no
