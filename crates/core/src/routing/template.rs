@@ -40,11 +40,11 @@ type TemplateFn = dyn Fn(&Message) -> Result<Bson, BoxError> + Send + Sync;
 ///
 /// ```
 /// # fn example() -> toa_outbox::Result<()> {
-/// use toa_outbox::Template;
+/// use toa_outbox::{Template, bson::Document};
 ///
 /// let topic: Template = "events.{name}.{label}".parse()?;
 /// let key = Template::from_fn(|message| {
-///     let order: bson::Document = message.payload()?;
+///     let order: Document = message.payload()?;
 ///     Ok(format!("orders.{}", order.get_str("country")?))
 /// });
 /// # Ok(()) }

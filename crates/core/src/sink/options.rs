@@ -251,10 +251,10 @@ impl SinkOptions {
     /// skipped. It must be fast, and sees the message before the sink's templates are evaluated.
     ///
     /// ```
-    /// use toa_outbox::SinkOptions;
+    /// use toa_outbox::{SinkOptions, bson::Document};
     ///
     /// let options = SinkOptions::new().filter(|message| {
-    ///     Ok(message.payload::<bson::Document>()?.get_str("country")? == "de")
+    ///     Ok(message.payload::<Document>()?.get_str("country")? == "de")
     /// });
     /// ```
     pub fn filter(
