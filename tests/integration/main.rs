@@ -3,7 +3,7 @@
 //! Kafka, NATS or AWS.
 //!
 //! A test of behavior that the stores share runs on all of them; see `test_support::store_test`.
-//! Its tags select the tier. Plain `cargo test` runs only the tests that need no server.
+//! Its tags select the tier. Plain `cargo test` does not build these tests.
 
 mod clients;
 mod common;

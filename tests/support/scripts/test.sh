@@ -16,7 +16,7 @@ if [[ ${TOA_OUTBOX_STORE-} == mongodb* && -n ${TOA_OUTBOX_AMQP-} ]]; then
 
     # The tests share one process, and hold many connections at once.
     ulimit -Sn 8192 2>/dev/null || ulimit -Sn hard
-    exec cargo test --tests --no-fail-fast -- --ignored ::core::
+    exec cargo test --tests --test integration --no-fail-fast -- --ignored ::core::
 fi
 
 if [[ -n ${TOA_OUTBOX_STORE-}${TOA_OUTBOX_AMQP-} ]]; then
@@ -25,7 +25,7 @@ if [[ -n ${TOA_OUTBOX_STORE-}${TOA_OUTBOX_AMQP-} ]]; then
 fi
 
 if "$here/install.sh"; then
-    cargo test --tests --no-run
+    cargo test --tests --test integration --no-run
     exec "$here/servers.sh" with "$here/test.sh"
 fi
 

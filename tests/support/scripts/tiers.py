@@ -86,8 +86,11 @@ class Case:
 
     @property
     def is_in_readme_commands(self):
-        # Cargo builds the chaos tests only if `--test` names them.
-        return self.binary != "toa-outbox::chaos" and (not self.is_ignored or "core" in self.tags)
+        if self.binary == "toa-outbox::chaos":
+            return False
+        # `make test` builds the integration tests, but `cargo test` does not.
+        is_quick = not self.is_ignored and self.binary != "toa-outbox::integration"
+        return is_quick or "core" in self.tags
 
 
 def list_cases(arguments):
