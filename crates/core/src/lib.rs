@@ -1,8 +1,8 @@
 //! What every part of [toa-outbox] agrees on: the rows and their transitions, routing, settings,
 //! leases, errors, telemetry, and the interfaces of [stores](store) and [sinks](sink).
 //!
-//! This crate knows no sink and no relay, and sends no request itself. It names a driver in one
-//! place, `error::mongo`, because the public error type converts from MongoDB's.
+//! This crate knows no sink and no relay, and sends no request itself. Only `error` names a driver,
+//! because the public error type converts from MongoDB's.
 //!
 //! The [glossary] defines the terms that all crates use.
 //!

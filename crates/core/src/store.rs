@@ -1,4 +1,4 @@
-//! The storage interface. Only this module and its submodules know the stored formats.
+//! The storage interface. Only this module and the stores know the stored formats.
 //!
 //! A [`Database`] holds outboxes and the metadata that relays share. A [`Store`] is one outbox: it
 //! reads and updates rows, counts the [`Backlog`], answers operators as an [`Inspector`], and

@@ -3,15 +3,8 @@
 //! This crate implements the traits of `toa_outbox_core::store`. It executes the transitions that
 //! it is given, and knows no sink and no relay. It has no stable API.
 //!
-//! A module imports only from later rows:
-//!
-//! - `database`, `store`: the implementations of `Database` and `Store`
-//! - `feed`, `documents`
-//! - `inspect`
-//! - `rows`
-//! - `schema`
-//! - `collection`
-//! - `connection`, `codec`, `expr`
+//! `database` and `store` implement the two main traits. They build on `feed` (change streams),
+//! `documents` (the registry), `inspect` (operators' queries), `rows`, `schema` and `connection`.
 //!
 //! [toa-outbox]: https://docs.rs/toa-outbox
 

@@ -13,10 +13,9 @@
 //!
 //! Queries write `state + 0` where the planner must not choose an index on `state`.
 //!
-//! A module uses only earlier ones: `dialect`, `column_type`, `text` and `names`; `connection`;
-//! `schema`; `rows`; `documents`, `inspect` and `feed`; and last `store`, `maintenance` and
-//! `database`. The same goes for the methods that each adds to [`SqlHandle`] and
-//! [`Table`](rows::table::Table).
+//! `database` and `store` implement the two main traits. They build on `feed` (new rows),
+//! `documents` (the registry), `inspect` (operators' queries), `rows`, `schema` and `connection`,
+//! which add their methods to [`SqlHandle`] and [`Table`](rows::table::Table).
 //!
 //! [toa-outbox]: https://docs.rs/toa-outbox
 

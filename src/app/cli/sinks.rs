@@ -113,7 +113,7 @@ impl SinksCommand {
 }
 
 /// The relays may have another `interval` than this process.
-const SOON: &str = "within their poll interval (5s by default)";
+const SOON: &str = "within a poll interval (5s by default)";
 
 async fn pause(name: &str, reason: &str, may_be_new: bool, options: &Options) -> CliResult {
     let config = options.load_config()?;

@@ -40,7 +40,7 @@ pub enum Exclusion {
         kept_by: Vec<String>,
     },
     #[error(
-        "it has rows, but no [[component]] in the configuration file; add one, or remove all [[component]] tables to discover every outbox"
+        "it has no [[component]] in the configuration file; add one, or remove all [[component]] tables to discover every outbox"
     )]
     Undeclared,
     #[error(
