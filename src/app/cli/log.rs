@@ -46,6 +46,8 @@ impl Queue {
         let (sender, receiver) = mpsc::channel();
         let output = QueueOutput {
             flushed: sender,
+            failed_writes: 0,
+            is_working: true,
             reported_drops: 0,
         };
         let (lines, guard) = NonBlockingBuilder::default()
@@ -121,6 +123,9 @@ pub(super) fn flush() {
 /// Writes the queued lines to stderr, on the queue's thread.
 struct QueueOutput {
     flushed: Sender<()>,
+    failed_writes: usize,
+    /// Whether stderr took the last line, so that a warning has a chance.
+    is_working: bool,
     reported_drops: usize,
 }
 
@@ -132,18 +137,23 @@ impl Write for QueueOutput {
     fn write_all(&mut self, line: &[u8]) -> io::Result<()> {
         if line.is_empty() {
             let _ = self.flushed.send(());
+            return Ok(());
         }
-        io::stderr().write_all(line)
+
+        self.is_working = io::stderr().write_all(line).is_ok();
+        self.failed_writes += usize::from(!self.is_working);
+        Ok(())
     }
 
     /// Runs whenever the queue has drained, so there is room for the warning.
     fn flush(&mut self) -> io::Result<()> {
-        let drops = QUEUE
+        let overflow = QUEUE
             .get()
             .map_or(0, |queue| queue.lines.error_counter().dropped_lines());
-        let lines = drops - mem::replace(&mut self.reported_drops, drops);
-        if lines > 0 {
-            tracing::warn!(lines, "stderr was stalled, dropped log lines");
+        let lines = overflow + self.failed_writes - self.reported_drops;
+        if lines > 0 && self.is_working {
+            self.reported_drops += lines;
+            tracing::warn!(lines, "stderr was stalled or failing, dropped log lines");
         }
         Ok(())
     }

@@ -1,6 +1,11 @@
 //! Delivery goes on when commits are slow, certificates are renewed, or the log cannot be written.
 
-use std::{fs::File, process::Stdio};
+use std::{
+    fs::File,
+    io::{Read, Write},
+    os::{fd::OwnedFd, unix::net::UnixStream},
+    process::Stdio,
+};
 
 use rustix::process::{Pid, Signal, kill_process};
 use test_support::{
@@ -112,4 +117,31 @@ async fn unwritable_log_stops_neither_delivery_nor_shutdown() {
         let status = eventually(TIMEOUT, "the sidecar exits", exit).await;
         assert!(status.success(), "{status}");
     }
+}
+
+#[store_test(sqlite, quick)]
+async fn log_reports_the_lines_that_stderr_has_refused() {
+    let fixture = Fixture::new().await.with_sink("hook", "");
+    let fixture = fixture.with("LOG_LEVEL", "toa_outbox=debug");
+
+    // Writes to a full socket that does not block fail until it is read.
+    let (mut reader, mut stderr) = UnixStream::pair().unwrap();
+    reader.set_nonblocking(true).unwrap();
+    stderr.set_nonblocking(true).unwrap();
+    while stderr.write(&[b'\n'; 1024]).is_ok() {}
+
+    let mut run = fixture.command("run");
+    let run = run.stderr(OwnedFd::from(stderr)).kill_on_drop(true);
+    let _sidecar = run.spawn().unwrap();
+    fixture.wait_received("hook", &fixture.write(1).await).await;
+
+    let mut log = Vec::new();
+    eventually(TIMEOUT, "the gap is reported", async || {
+        // This ends with `WouldBlock`, and keeps what it has read.
+        let _ = reader.read_to_end(&mut log);
+        // Each delivery logs a line.
+        fixture.write(1).await;
+        String::from_utf8_lossy(&log).contains("dropped log lines")
+    })
+    .await;
 }
