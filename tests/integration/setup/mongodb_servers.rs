@@ -356,7 +356,7 @@ async fn replica_set_mistakes_are_explained() {
     })
     .await;
     proxy.disconnect();
-    let unreachable = format!("Address: {advertised}");
+    let unreachable = format!("{advertised}, Type: Unknown");
     tokio::join!(
         assert_explained("", &unreachable),
         assert_explained("", "replica set advertises"),

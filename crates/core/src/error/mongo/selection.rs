@@ -57,19 +57,23 @@ fn specific_remedy(message: &str) -> Option<&'static str> {
     }
 }
 
+/// Returns what the driver says about each server, or else about the topology.
 fn driver_report(message: &str) -> String {
+    let servers: Vec<_> = message
+        .split("Address: ")
+        .skip(1)
+        // The labels come in random order, and the raw reply after them can hold a row.
+        .flat_map(|server| server.split(", labels: ").next())
+        .map(|server| server.trim_end_matches([' ', ',', '{', '}', ']']))
+        .collect();
+    if !servers.is_empty() {
+        return servers.join("; ");
+    }
+
     let topology = message
         .split_once("Topology: ")
         .map_or(message, |(_, topology)| topology);
-
-    // A server's last error may include its raw reply, which can hold a row.
-    let report = match topology.split_once("RawDocumentBuf") {
-        Some((start, _)) => format!("{start}…"),
-        None => topology.to_owned(),
-    };
-
-    // `LogThrottle` ignores text in braces, and would take a new cause for a repetition.
-    report.replace('{', "(").replace('}', ")")
+    topology.trim_matches([' ', '{', '}']).to_owned()
 }
 
 #[cfg(test)]
@@ -86,17 +90,17 @@ mod tests {
     }
 
     fn failing(set: &str, error: &str) -> String {
-        format!(
-            "{{ {set}, Servers: [ {{ Address: db:1, Type: Unknown, Error: Kind: {error} }} ] }}"
-        )
+        let details = r#"labels: {"SystemOverloadedError"}, source: None, server response: None"#;
+        let server = format!("{{ Address: db:1, Type: Unknown, Error: Kind: {error}, {details} }}");
+        format!("{{ {set}, Servers: [ {server} ] }}")
     }
 
     #[test]
     fn refused_connection_gets_only_the_general_remedy() {
         assert_eq!(
             explain(&failing("Set Name: rs0", "Connection refused")),
-            "cannot reach MongoDB; check hosts; the driver reports ( Set Name: rs0, Servers: [ ( \
-             Address: db:1, Type: Unknown, Error: Kind: Connection refused ) ] )"
+            "cannot reach MongoDB; check hosts; the driver reports db:1, Type: Unknown, Error: \
+             Kind: Connection refused"
         );
     }
 
@@ -132,7 +136,10 @@ mod tests {
     #[test]
     fn raw_reply_is_omitted() {
         let reply = bson::rawdoc! { "payload": "secret" };
-        let error = format!("not primary, server response: {:?}", Some(&reply));
+        let error = format!(
+            "not primary, labels: {{}}, server response: {:?}",
+            Some(&reply)
+        );
         let text = explain(&failing("Set Name: rs0", &error));
         assert!(text.contains("not primary"), "{text}");
         assert!(!text.contains(&hex::encode(reply.as_bytes())), "{text}");
