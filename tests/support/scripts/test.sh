@@ -7,6 +7,9 @@ cd "$here/../../.."
 
 "$here/prerequisites.sh" rust
 
+# All but `chaos`. `--tests` would leave out `integration` too, even beside `--test integration`.
+targets=(--lib --bins --test e2e --test integration --test programs --test surface --test upgrade)
+
 if [[ ${TOA_OUTBOX_STORE-} == mongodb* && -n ${TOA_OUTBOX_AMQP-} ]]; then
     [[ -n ${SERVERS_DIR-} ]] || echo 'Using the servers in TOA_OUTBOX_STORE and TOA_OUTBOX_AMQP.'
 
@@ -16,7 +19,7 @@ if [[ ${TOA_OUTBOX_STORE-} == mongodb* && -n ${TOA_OUTBOX_AMQP-} ]]; then
 
     # The tests share one process, and hold many connections at once.
     ulimit -Sn 8192 2>/dev/null || ulimit -Sn hard
-    exec cargo test --tests --test integration --no-fail-fast -- --ignored ::core::
+    exec cargo test "${targets[@]}" --no-fail-fast -- --ignored ::core::
 fi
 
 if [[ -n ${TOA_OUTBOX_STORE-}${TOA_OUTBOX_AMQP-} ]]; then
@@ -25,7 +28,7 @@ if [[ -n ${TOA_OUTBOX_STORE-}${TOA_OUTBOX_AMQP-} ]]; then
 fi
 
 if "$here/install.sh"; then
-    cargo test --tests --test integration --no-run
+    cargo test "${targets[@]}" --no-run
     exec "$here/servers.sh" with "$here/test.sh"
 fi
 
