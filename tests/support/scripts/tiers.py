@@ -126,6 +126,10 @@ def select_gate(cases):
 
 
 def gate_rank(case):
+    """Prefers SQLite, which needs no server, for a test of a feature that no store affects."""
+    is_feature_test = case.binary in ("e2e::e2e", "toa-outbox::integration")
+    if case.store == "sqlite" and is_feature_test and not case.tags & {"every_store", "main_stores"}:
+        return -1
     return STORES.index(case.store) if case.store else 0
 
 
