@@ -19,7 +19,7 @@ const INTERNAL_CRATES: [&str; 5] = ["core", "mongodb", "relay", "sinks", "sql"];
 const TARGET: &str = concat!(env!("CARGO_TARGET_TMPDIR"), "/installs");
 
 fn cargo(dir: &Path, args: &str) -> Command {
-    let mut command = Command::new(env!("CARGO"));
+    let mut command = Command::new("cargo");
     command
         .args(args.split(' '))
         .current_dir(dir)
