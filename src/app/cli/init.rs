@@ -367,6 +367,9 @@ impl Initializer<'_> {
                 check_distinct(trigger, &table, self.config)?;
             }
             self.snapshot.check_format(&table)?;
+            if self.args.clear_embedded {
+                self.check_exists(&table).await?;
+            }
 
             // Only `--name` may change the name that an outbox has, or may have had.
             if self.args.name.is_some() {
@@ -379,6 +382,17 @@ impl Initializer<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Keeps `--clear-embedded` from creating an outbox whose name is mistyped.
+    async fn check_exists(&self, table: &str) -> Result<()> {
+        let store = self.database.store(table, StoreOptions::default());
+        if self.snapshot.manifest(table).is_some() || store.has_rows().await? {
+            return Ok(());
+        }
+
+        let problem = "there is no such outbox; `toa-outbox status` lists those that exist";
+        Err(invalid_arg("OUTBOX", table, problem))
     }
 
     /// Refuses to derive the name `id` for an outbox that may have had another one. Sinks whose

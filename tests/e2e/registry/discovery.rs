@@ -274,3 +274,13 @@ async fn only_waiting_rows_make_another_collection_an_outbox() {
         .collect();
     assert_eq!(skipped, [Some("letters")]);
 }
+
+#[store_test(mongodb, sqlite)]
+async fn clearing_the_embedded_flag_creates_no_outbox() {
+    let fixture = Fixture::new().await;
+    let clear = "init --clear-embedded mistyped_outbox";
+    fixture.assert_fails(clear, "no such outbox").await;
+
+    let status = fixture.try_run("status --all").await.text();
+    assert!(!status.contains("mistyped"), "{status}");
+}
