@@ -102,7 +102,10 @@ async fn removing_orphaned_sink_releases_its_rows() {
 
     let served = library.try_run("sinks remove ledger --yes").await;
     assert!(served.assert_code(1).stderr.contains("is served by"));
+    let preview = library.run("sinks remove ledger --dry-run").await;
+    assert!(preview.stderr.contains("is served by"), "{preview:?}");
     let dry_run = library.run("sinks remove till --dry-run").await;
+    assert!(!dry_run.stderr.contains("is served by"), "{dry_run:?}");
     dry_run.line("30 backlog rows would be dropped");
     let unconfirmed = library.try_run("sinks remove till").await.assert_code(2);
     assert!(unconfirmed.stderr.contains("pass --yes"), "{unconfirmed:?}");

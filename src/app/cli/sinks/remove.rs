@@ -26,7 +26,7 @@ use toa_outbox_relay::{
 use super::removal::{self, Removal};
 use crate::app::{
     cli::{
-        failure::{CliResult, unconfirmed},
+        failure::{CliResult, print_stderr, unconfirmed},
         options::{Options, actor},
         output::Output,
     },
@@ -68,11 +68,15 @@ pub(super) async fn run(args: &RemoveArgs, options: &Options) -> CliResult {
         "kept"
     };
     let (mut removals, selectors) = args.plan(&outboxes, &snapshot).await?;
-    if !args.dry_run {
-        let membership = MembershipSnapshot::load(&outboxes.database).await?;
-        // Refuse if a running relay would register the sink again (unless `--force`), or if
-        // deliveries would be lost (unless `--yes`).
-        args.check_unserved(&removals, &snapshot, &membership)?;
+    let membership = MembershipSnapshot::load(&outboxes.database).await?;
+    let served_check = args.check_unserved(&removals, &snapshot, &membership);
+    if args.dry_run {
+        // People preview a removal before they stop the relays, so this is no failure.
+        if let Err(error) = served_check {
+            print_stderr(&format!("warning: {error}"));
+        }
+    } else {
+        served_check?;
         args.check_confirmed(&removals)?;
 
         let intent = Intent::new("remove", format!("sink {}", args.name));
