@@ -11,6 +11,8 @@
 //! [toa-outbox]: https://docs.rs/toa-outbox
 
 #![forbid(unsafe_code)]
+// `cargo test --doc` overrides `doctest = false`. tests/doctests runs these examples.
+#![cfg(not(doctest))]
 
 #[cfg(not(unix))]
 compile_error!(

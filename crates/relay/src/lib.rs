@@ -15,6 +15,8 @@
 //! [toa-outbox]: https://docs.rs/toa-outbox
 
 #![forbid(unsafe_code)]
+// `cargo test --doc` overrides `doctest = false`. tests/doctests runs these examples.
+#![cfg(not(doctest))]
 
 pub mod admin;
 pub mod health;

@@ -8,6 +8,8 @@
 //! [toa-outbox]: https://docs.rs/toa-outbox
 
 #![forbid(unsafe_code)]
+// `cargo test --doc` overrides `doctest = false`. tests/doctests runs these examples.
+#![cfg(not(doctest))]
 #![cfg_attr(
     not(all(feature = "amqp", feature = "config")),
     allow(
