@@ -73,6 +73,7 @@ pub(crate) struct Prober {
     /// The partitions that the last round found. Locked for a round, so that none overlap.
     known: Mutex<BTreeSet<String>>,
     is_clear: AtomicBool,
+    has_resumed: AtomicBool,
 }
 
 /// What a probe says about the other messages of its partition.
@@ -89,12 +90,18 @@ impl Prober {
             sink: sink.clone(),
             known: Mutex::default(),
             is_clear: AtomicBool::new(false),
+            has_resumed: AtomicBool::new(false),
         }
     }
 
     /// Returns `true` if no message waited when it last looked.
     pub(crate) fn is_clear(&self) -> bool {
         self.is_clear.load(Ordering::Relaxed)
+    }
+
+    /// Returns `true` if any round has returned messages to the backlog.
+    pub(crate) fn has_resumed(&self) -> bool {
+        self.has_resumed.load(Ordering::Relaxed)
     }
 
     /// Runs a round every few seconds, until cancelled or no message can wait any more.
@@ -184,6 +191,7 @@ impl Prober {
         }
 
         if rule == Unrouted::Retry || self.probe(partition, waiting).await? == Verdict::Resume {
+            self.has_resumed.store(true, Ordering::Relaxed);
             self.update(waiting, Transition::Resume(waiting)).await?;
             // The sink's patterns may have changed while they waited.
             reassign_backlog(&self.outbox, &self.sink).await?;
