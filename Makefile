@@ -79,7 +79,7 @@ test-downstream:
 	cargo generate-lockfile --quiet $(downstream)
 	@providers=$$(cargo tree $(downstream) --invert rustls --depth 0 --format '{f}' | grep -owE 'ring|aws_lc_rs'); \
 	test "$$providers" = aws_lc_rs || { echo "rustls should have only the provider aws_lc_rs: $$providers"; exit 1; }
-	cargo run $(downstream) --target-dir $(or $(CARGO_TARGET_DIR),target)/downstream
+	cargo test $(downstream) --target-dir $(or $(CARGO_TARGET_DIR),target)/downstream
 
 fixture: ## record what a commit stores, for the upgrade tests; COMMIT defaults to HEAD
 	@$(support)/install.sh rust clients sql
