@@ -41,9 +41,9 @@ impl Polls {
 
     /// Returns `true` if [`wait_first`](Self::wait_first) would have nothing to do.
     pub(super) fn is_first_done(&self) -> bool {
-        let is_unused = |prober: &Arc<Prober>| prober.is_clear() && !prober.has_resumed();
+        let has_no_work = |prober: &Arc<Prober>| prober.is_clear() && !prober.has_resumed();
         self.polled.iter().all(CancellationToken::is_cancelled)
-            && self.probers.iter().all(is_unused)
+            && self.probers.iter().all(has_no_work)
     }
 
     /// Returns once the first poll is done, or at once if it would find no rows. Lanes take a
@@ -63,8 +63,8 @@ impl Polls {
     /// a background round has resumed may have missed the first poll.
     async fn has_waiting(&self) -> Result<bool> {
         for prober in &self.probers {
-            let still_wait = !prober.is_clear() && prober.run_once().await? > 0;
-            if still_wait || prober.has_resumed() {
+            let is_waiting = !prober.is_clear() && prober.run_once().await? > 0;
+            if is_waiting || prober.has_resumed() {
                 return Ok(true);
             }
         }
