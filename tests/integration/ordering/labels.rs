@@ -17,6 +17,8 @@ async fn label_missed_by_the_previous_owner_is_delivered_once() {
 async fn deliver_missed_label() {
     const ROWS: usize = 400;
     let (mut both, sink) = (library().await, RecordingSink::default());
+    // A shutdown that times out leaves the cursor unsaved, and the next owner repeats its rows.
+    both.settings.shutdown_timeout = TIMEOUT;
     both.component = both
         .bare_component()
         .labels([Label::created(), Label::sync()]);
