@@ -5,7 +5,9 @@ use futures::TryStreamExt;
 use test_support::{
     Fixture, OUTBOX, Store, TIMEOUT, eventually,
     features::restore::{apply_ddl, empty_fixture, initialized, manifest, new_fixture},
-    now_millis, store_test,
+    now_millis,
+    sql::{Engine, SqlServer},
+    store_test,
 };
 
 const COPY: &str = "archived_outbox";
@@ -170,4 +172,29 @@ async fn relay_restores_the_retention_that_it_has_just_stored() {
         manifest(&fixture).await
     });
     assert_eq!(record.await.get_str("retention").ok(), Some("forever"));
+}
+
+#[store_test(postgres)]
+async fn expiry_does_not_read_the_whole_registry_for_each_outbox() {
+    const OUTBOXES: usize = 30;
+    let server = SqlServer::start_with(Engine::Postgres, &["--log_statement=all"]).await;
+    let fixture = Fixture::on_sql_server(&server).await.with_default_timers();
+    let fixture = fixture.with_sink("hook", "");
+    let mut outboxes = Vec::new();
+    for index in 0..OUTBOXES {
+        let outbox = fixture.writable(&format!("orders{index}_outbox")).await;
+        outbox.write(1).await;
+        finish_long_ago(&outbox).await;
+        outboxes.push(outbox);
+    }
+
+    let count_reads = || server.output().matches("kind = 'registry' )").count();
+    let before = count_reads();
+    let _sidecar = fixture.start();
+    for outbox in &outboxes {
+        outbox.wait_count_sql(&outbox.outbox, 0).await;
+    }
+
+    let reads = count_reads() - before;
+    assert!((1..OUTBOXES).contains(&reads), "{reads} reads");
 }

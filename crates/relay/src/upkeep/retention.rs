@@ -71,11 +71,11 @@ impl Cleaner {
         };
 
         // The cached retention may have just been raised.
-        let mut snapshot = self.outbox.registry_cache().refresh().await?;
-        while let Some(Retention::For(retention)) = self.retention(&snapshot)
-            && store.delete_expired(retention, is_held()).await?
-        {
-            snapshot = self.outbox.registry_cache().fresh_snapshot().await?;
+        let load_current = || self.outbox.registry().load_routes(self.outbox.table());
+        while let Some(Retention::For(retention)) = self.retention(&load_current().await?) {
+            if !store.delete_expired(retention, is_held()).await? {
+                break;
+            }
         }
         Ok(())
     }
