@@ -117,3 +117,35 @@ async fn two_hundred_collections_share_one_stream() {
     eventually(TIMEOUT, "one stream is still open", has_one_stream).await;
     assert!(sidecar.stop().await.success());
 }
+
+#[store_test(mongodb)]
+async fn busy_excluded_outbox_triggers_one_discovery() {
+    let mongo = exclusive_mongo().await;
+    let mut fixture = Fixture::on_mongo(&mongo.uri())
+        .await
+        .with("INTERVAL", "10m");
+    fixture.add_sink("hook", &format!("events = ['{}.*']", fixture.component()));
+    let excluded = fixture.sibling("mail_outbox");
+    excluded.write(1).await;
+    fixture.write(1).await;
+    let _sidecar = fixture.start();
+    fixture.wait_published().await;
+
+    let count_listings = async || {
+        let status = fixture.mongo().run_command(doc! { "serverStatus": 1 });
+        let status = bson::Bson::from(status.await.unwrap()).into_relaxed_extjson();
+        let total = &status["metrics"]["commands"]["listCollections"]["total"];
+        total.as_u64().unwrap()
+    };
+    let before = count_listings().await;
+    // Discovery runs at most once a second, so the writes must last for several.
+    let mut tick = tokio::time::interval(Duration::from_millis(100));
+    for _ in 0..60 {
+        tick.tick().await;
+        excluded.write(1).await;
+    }
+
+    // A round of discovery takes two, and the health checks take a few.
+    let listings = count_listings().await - before;
+    assert!((1..8).contains(&listings), "{listings} listings");
+}

@@ -10,7 +10,7 @@
 //! the fence, they can be evicted.
 
 use std::{
-    collections::{BTreeSet, HashMap},
+    collections::{BTreeSet, HashMap, HashSet},
     sync::Arc,
     time::Duration,
 };
@@ -49,7 +49,7 @@ pub(crate) struct ChangeListener {
     pub(crate) outboxes: Outboxes,
     /// Changes whenever lanes are assigned or revoked.
     pub(crate) assigned: watch::Receiver<()>,
-    /// Notified of inserts into an outbox that is not attached.
+    /// Notified of a stream's first insert into each outbox that is not attached.
     pub(crate) discovery: Arc<Notify>,
     /// Whether to watch unattached outboxes too.
     pub(crate) all_outboxes: bool,
@@ -163,6 +163,7 @@ impl ChangeListener {
         self.outboxes.wake_pumps();
 
         let mut fences = FenceTracker::default();
+        let mut unattached = HashSet::new();
         let mut is_first = true;
         loop {
             // Set a new fence if there is none, and delivered rows are waiting to be evicted.
@@ -196,10 +197,12 @@ impl ChangeListener {
             if let Some(inserted) = event.as_deref()
                 && let Some(name) = inserted.outbox()
             {
-                match by_table.get(name) {
-                    Some(outbox) => outbox.dispatch(inserted).await,
-                    // This instance does not serve the outbox yet, so have it discovered.
-                    None => self.discovery.notify_one(),
+                if let Some(outbox) = by_table.get(name) {
+                    outbox.dispatch(inserted).await;
+                } else if !unattached.contains(name) {
+                    // One row is enough to attach or exclude an outbox.
+                    unattached.insert(name.to_owned());
+                    self.discovery.notify_one();
                 }
                 self.outboxes
                     .progress()
