@@ -22,9 +22,11 @@ use axum::{
     response::{IntoResponse, Response},
     routing::get,
 };
+use futures::future::join;
 use metrics_exporter_prometheus::PrometheusHandle;
 use serde_json::{Map, Value, json};
 use toa_outbox_core::{
+    error::Result,
     model::{issue::Severity, sink::IssueScope},
     operations::Operations,
     store::DatabaseRef,
@@ -46,6 +48,7 @@ use toa_outbox_relay::{
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
+    sync::watch,
     time::timeout,
 };
 use tokio_util::sync::CancellationToken;
@@ -71,6 +74,8 @@ toa-outbox
 /readyz   200 if the relay is connected, holds its leases, polls and records results
 /metrics  Prometheus metrics
 ";
+
+const STARTING_BODY: &str = "waiting for the database; /readyz has the cause\n";
 
 /// The leases of all sinks of this instance.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -291,19 +296,33 @@ pub(crate) async fn is_served_at(address: SocketAddr) -> bool {
     matches!(response, Ok(Ok(response)) if response.ends_with(NOT_FOUND_BODY))
 }
 
-/// Serves the health endpoints and `console` until `stop` is cancelled, which should happen only
-/// after the relay has drained.
+/// Serves the health endpoints at once, and `console` when it is ready. Cancel `stop` only after
+/// the relay has drained.
 pub(crate) async fn serve(
     listener: TcpListener,
     health: Health,
     metrics: PrometheusHandle,
-    console: Router,
+    console: impl Future<Output = Result<Router>>,
     stop: CancellationToken,
 ) {
-    let router = routes(health, metrics.clone()).merge(console);
+    let probes = routes(health, metrics.clone());
+    let starting = async || {
+        (
+            StatusCode::SERVICE_UNAVAILABLE,
+            response(TEXT, STARTING_BODY),
+        )
+    };
+    let (router, latest) = watch::channel(probes.clone().fallback(starting));
+
+    let add_console = async {
+        // The relay connects with the same URL, and reports the error.
+        if let Ok(console) = console.await {
+            router.send_modify(|router| *router = probes.merge(console));
+        }
+    };
     tokio::select! {
-        () = server::serve(listener, router, stop) => {}
-        () = upkeep(&metrics) => {}
+        () = server::serve_latest(listener, latest, stop) => {}
+        _ = join(add_console, upkeep(&metrics)) => {}
     }
 }
 

@@ -35,7 +35,7 @@ use crate::app::{
 struct Http {
     listener: TcpListener,
     metrics: PrometheusHandle,
-    console: Router,
+    port: u16,
 }
 
 /// Signs in the user who has started this process. They may write, as they can with the CLI.
@@ -122,10 +122,7 @@ pub(super) async fn start(
 ) -> CliResult {
     // `prepare_http` installs the metrics recorder, so it must come first: metric handles created
     // before that are no-ops. It returns `None` if there is no listener.
-    let http = tokio::select! {
-        result = prepare_http(config, listener) => result?,
-        () = signals.next() => return Ok(()),
-    };
+    let http = prepare_http(config, listener)?;
 
     // Start each sink with its worker. Errors point at the sink's table in the configuration.
     let mut workers = Workers::default();
@@ -149,7 +146,7 @@ pub(super) async fn start(
             http.listener,
             health.clone(),
             http.metrics,
-            http.console,
+            open_console(config, http.port),
             shutdown.clone(),
         )
     });
@@ -247,11 +244,8 @@ pub(super) async fn listen(config: &Config) -> Result<Option<TcpListener>, CliEr
     }
 }
 
-/// If there is a listener, installs the metrics recorder and builds the console router.
-async fn prepare_http(
-    config: &Arc<Config>,
-    listener: Option<TcpListener>,
-) -> Result<Option<Http>, CliError> {
+/// If there is a listener, installs the metrics recorder.
+fn prepare_http(config: &Config, listener: Option<TcpListener>) -> Result<Option<Http>, CliError> {
     let Some(listener) = listener else {
         tracing::info!("for the console, pass --listen 9464, or run `toa-outbox console`");
         return Ok(None);
@@ -269,14 +263,17 @@ async fn prepare_http(
     tracing::info!(%address, "serving /livez, /readyz and /metrics");
     tracing::info!("{}", describe_console(config, address));
 
-    // A `mongodb+srv` URL is resolved here.
-    let database = outlast_outage(drop, async || config.connect_fail_fast().await).await?;
-    let console = Console::new(&database, config.clone(), address.port()).router();
     Ok(Some(Http {
         listener,
         metrics,
-        console,
+        port: address.port(),
     }))
+}
+
+/// Returns the console's routes, once the name in a `mongodb+srv` URL resolves.
+async fn open_console(config: &Arc<Config>, port: u16) -> Result<Router> {
+    let database = outlast_outage(drop, async || config.connect_fail_fast().await).await?;
+    Ok(Console::new(&database, config.clone(), port).router())
 }
 
 /// Says where to open the console that listens on `address`.

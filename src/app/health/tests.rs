@@ -74,7 +74,7 @@ impl TestServer {
             listener,
             health.clone(),
             recorder.handle(),
-            Router::new(),
+            async { Ok(Router::new()) },
             stop.clone(),
         );
 

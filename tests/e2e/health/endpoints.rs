@@ -5,7 +5,7 @@ use test_support::{
     BrokerAdmin, EVENT, Fixture, Proxy, Sidecar, TIMEOUT, TestConsumer, eventually,
     exclusive_mongo, exclusive_rabbit, features::health::metric, row, shared_rabbit, store_test,
 };
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 const AMQP_READY: &str = "sink amqp: ok: ready";
 const BACKLOG: &str = "toa_outbox_backlog_rows{";
@@ -198,4 +198,23 @@ async fn failing_polls_fail_readiness() {
 
     mongo.clear_fail_point().await;
     sidecar.ready().await;
+}
+
+/// Resolvers answer for `.invalid` without asking a server.
+#[tokio::test]
+async fn probes_answer_while_the_store_name_does_not_resolve() {
+    let settings = vec![
+        ("STORE", "mongodb+srv://db.nowhere.invalid/shop".to_owned()),
+        ("LISTEN", "127.0.0.1:0".to_owned()),
+    ];
+    let sidecar = Sidecar::start_with_config(settings, "[[sink]]\nname = 'log'\nkind = 'stdout'");
+    sidecar.wait_for_log("waiting for the database").await;
+
+    let live = timeout(TIMEOUT, sidecar.get("/livez")).await;
+    assert_eq!(live.expect("no response").0, 200);
+    sidecar.wait_page("/readyz", 503, "nowhere.invalid").await;
+    sidecar
+        .wait_page("/", 503, "waiting for the database")
+        .await;
+    assert!(sidecar.stop().await.success());
 }
