@@ -145,7 +145,12 @@ impl Config {
         if matches!(component.origin, Origin::Discovered) {
             component = component.entity_fields(self.process.entity_fields.clone());
         }
-        build_routes(&component, self.selectors())
+
+        let mut routes = build_routes(&component, self.selectors())?;
+        if let Some(tenant) = &self.process.tenant {
+            routes.set_tenant(tenant);
+        }
+        Ok(routes)
     }
 
     /// Fails if the sinks need too many routes in a declared outbox, or else in any that could be

@@ -23,5 +23,6 @@ mod routing;
 mod setup;
 mod sinks;
 mod sql;
+mod tenants;
 mod toa;
 mod writing;

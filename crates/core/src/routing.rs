@@ -17,3 +17,4 @@ pub mod redact;
 pub mod routes;
 pub mod selector;
 pub mod template;
+pub mod tenant;

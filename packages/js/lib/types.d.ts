@@ -66,7 +66,8 @@ export class MissingId extends TypeError {}
 /**
  * Verifies a webhook request's signature, and that its timestamp is within five minutes of now.
  *
- * This covers the body, `webhook-id`, and the headers `toa-component`, `toa-label` and `toa-row`.
+ * This covers the body, `webhook-id`, and the headers `toa-component`, `toa-label`, `toa-row` and
+ * `toa-tenant`.
  *
  * @param headers The request headers, as an object or `Headers`.
  * @param body The raw, unparsed request body.

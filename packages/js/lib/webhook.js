@@ -45,6 +45,12 @@ function verify(headers, body, secret) {
   if (!signedId(headers)) {
     throw new InvalidSignature('The headers toa-component, toa-label and toa-row do not match the signed webhook-id')
   }
+
+  // The id of a tenant's event starts with the tenant.
+  const tenant = header(headers, 'toa-tenant')
+  if (tenant != null && tenant !== /^[^/]*\/[^/]*\/([^/]*)\//.exec(id)?.[1]) {
+    throw new InvalidSignature('The header toa-tenant does not match the signed webhook-id')
+  }
 }
 
 /** Returns the headers that `webhook-id` stands for, or null if the request has different ones. */

@@ -2,7 +2,7 @@
 
 use bytesize::ByteSize;
 use serde_json::{Map, Value, json};
-use toa_outbox_core::util::clock::format_duration;
+use toa_outbox_core::{routing::tenant::Tenant, util::clock::format_duration};
 
 use super::{
     failure::CliResult,
@@ -106,6 +106,7 @@ fn summarize_settings(config: &Config) -> Map<String, Value> {
         ("store", masked(process.store.as_deref())),
         ("database", masked(process.database.as_deref())),
         ("schema", masked(process.schema.as_deref())),
+        ("tenant", json!(process.tenant.as_ref().map(Tenant::as_str))),
         ("mandatory", json!(settings.mandatory)),
         ("interval", duration(settings.interval)),
         ("batch", json!(settings.batch)),

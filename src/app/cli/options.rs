@@ -40,6 +40,10 @@ pub(super) struct Options {
     /// SQL schema of the outbox tables; defaults to the connection's [TOA_OUTBOX_SCHEMA]
     #[arg(long, value_name = "NAME", help_heading = CONNECTION, hide_short_help = true)]
     schema: Option<String>,
+    /// Name of the tenant that the database belongs to; its messages get the header toa-tenant, and
+    /// ids that start with the name [TOA_OUTBOX_TENANT]
+    #[arg(long, value_name = "NAME", help_heading = CONNECTION, hide_short_help = true)]
+    tenant: Option<String>,
     /// Maximum connections to a SQL database, 2 to 100; default 4 [TOA_OUTBOX_MAX_CONNECTIONS]
     #[arg(long, value_name = "COUNT", help_heading = CONNECTION, hide_short_help = true)]
     max_connections: Option<String>,
@@ -130,7 +134,7 @@ pub(super) fn uses(command: &str, option: &str) -> bool {
         ("init" | "check", "retention") => true,
         ("status" | "check", _) if option.starts_with("amqp") => true,
         ("check", "listen") => true,
-        ("show" | "replay" | "console", "entity_fields") => true,
+        ("show" | "replay" | "console", "entity_fields" | "tenant") => true,
         ("console", "listen" | "max_connections") => true,
         ("console", _) => option.starts_with("console_") || option.starts_with("log_"),
         _ => false,

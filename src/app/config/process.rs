@@ -7,6 +7,7 @@ use serde::{Deserialize, Deserializer};
 use toa_outbox_core::{
     error::Result,
     model::entity_fields::EntityFields,
+    routing::tenant::Tenant,
     settings::{de::parse, layer::Layer, quotes::require_unquoted},
 };
 
@@ -23,6 +24,9 @@ pub(crate) struct ProcessConfig {
     pub(crate) database: Option<String>,
     /// The SQL schema of the outboxes.
     pub(crate) schema: Option<String>,
+    /// The tenant that all events of the database belong to.
+    #[serde(deserialize_with = "tenant")]
+    pub(crate) tenant: Option<Tenant>,
     /// Set by the commands that create a missing database file.
     #[serde(skip)]
     pub(crate) may_create: bool,
@@ -54,6 +58,7 @@ impl Default for ProcessConfig {
             store: None,
             database: None,
             schema: None,
+            tenant: None,
             may_create: false,
             listen: None,
             console_tokens: Vec::new(),
@@ -112,6 +117,10 @@ pub(super) fn entity_fields<'de, D: Deserializer<'de>, T: From<EntityFields>>(
     input: D,
 ) -> Result<T, D::Error> {
     parse(input, EntityFields::EXPECTED, EntityFields::parse)
+}
+
+fn tenant<'de, D: Deserializer<'de>>(input: D) -> Result<Option<Tenant>, D::Error> {
+    parse(input, Tenant::EXPECTED, |name| Tenant::parse(name.trim()))
 }
 
 fn is_json<'de, D: Deserializer<'de>>(input: D) -> Result<bool, D::Error> {

@@ -54,8 +54,8 @@ pub fn attributes(message: &Message) -> Result<Vec<(Cow<'static, str>, Value)>, 
         add("time", time.into());
     }
     // A row of an ordered outbox has a key, and a position among the rows of that key.
-    if let Some((key, sequence)) = message.numbering() {
-        add("partitionkey", key.into());
+    if let Some((_, sequence)) = message.numbering() {
+        add("partitionkey", message.qualified_key().into());
         // The `sequence` extension is a string that must sort lexicographically.
         add("sequence", format!("{sequence:020}").into());
     }
@@ -63,6 +63,9 @@ pub fn attributes(message: &Message) -> Result<Vec<(Cow<'static, str>, Value)>, 
     // This library's own extensions. `toadelivery` is `live` or `replay`.
     add("toarow", message.row_id().into());
     add("toalabel", message.label().into());
+    if let Some(tenant) = message.tenant() {
+        add("toatenant", tenant.into());
+    }
     add("toaattempt", message.attempt().into());
     add("toadelivery", delivery_kind(message).into());
 

@@ -448,6 +448,7 @@ impl Component {
             event_name: matcher.into(),
             entity_fields: self.entity_fields.clone(),
             was_taken_over: self.was_taken_over,
+            tenant: None,
         }
     }
 

@@ -11,6 +11,7 @@ use super::{
     filter::Condition,
     message::Message,
     template::Template,
+    tenant::TENANT_HEADER,
 };
 use crate::{error::BoxError, model::canonical::short_digest};
 
@@ -115,7 +116,7 @@ impl Format {
             };
         }
 
-        if !self.headers.is_empty() {
+        if !self.headers.is_empty() || message.headers().keys().any(|name| claims_tenant(name)) {
             address.headers = Some(Box::new(self.merge_headers(message)?));
         }
 
@@ -137,9 +138,23 @@ impl Format {
             own.push(name.clone());
         }
 
+        // An event may carry the headers of the message that caused it, from any tenant.
+        let claims: Vec<_> = merged
+            .keys()
+            .filter(|name| claims_tenant(name))
+            .cloned()
+            .collect();
+        for name in claims {
+            merged.remove(name);
+        }
+
         let size = bson::RawDocumentBuf::try_from(&merged)?.as_bytes().len();
         Ok(Headers { merged, own, size })
     }
+}
+
+fn claims_tenant(header: &str) -> bool {
+    header.eq_ignore_ascii_case(TENANT_HEADER)
 }
 
 /// What a sink contributes to [rendering](super::routes::Route::render) a row.

@@ -1,6 +1,9 @@
 //! An event rendered for one sink.
 
-use std::sync::{Arc, OnceLock};
+use std::{
+    borrow::Cow,
+    sync::{Arc, OnceLock},
+};
 
 use bson::{Bson, Document, RawBson};
 use bytes::Bytes;
@@ -9,6 +12,7 @@ use serde::de::DeserializeOwned;
 use super::{
     address::Address,
     encoding::{Encoding, to_text},
+    tenant::Tenant,
 };
 use crate::{
     error::BoxError,
@@ -109,6 +113,23 @@ impl Message {
     /// Returns the component as `<namespace>.<name>`.
     pub fn component(&self) -> &str {
         &self.message_type.component
+    }
+
+    /// Returns the tenant, with which [`row_id`](Self::row_id) then starts. Only a sidecar has one.
+    #[doc(hidden)]
+    pub fn tenant(&self) -> Option<&str> {
+        self.message_type.tenant.as_ref().map(Tenant::as_str)
+    }
+
+    /// Returns the [key](Self::key) after the tenant, for a destination that orders or compacts the
+    /// messages of all tenants by key.
+    #[doc(hidden)]
+    pub fn qualified_key(&self) -> Option<Cow<'_, str>> {
+        let key = self.key()?;
+        Some(match &self.message_type.tenant {
+            Some(tenant) => tenant.qualify(key).into(),
+            None => key.into(),
+        })
     }
 
     /// Returns `<namespace>.<name>.<label>`.
@@ -349,6 +370,7 @@ pub struct MessageType {
     pub(crate) entity_fields: EntityFields,
     /// Whether the component was taken over from Toa.
     pub(crate) was_taken_over: bool,
+    pub(crate) tenant: Option<Tenant>,
 }
 
 impl MessageType {

@@ -24,6 +24,7 @@ use crate::{
         format::Renderer,
         label::{Label, pattern},
         message::{Message, MessageType},
+        tenant::Tenant,
     },
     telemetry::metrics::SinkMetrics,
     util::{clock::LeaseDeadline, panic::catch_panic},
@@ -183,9 +184,13 @@ impl Route {
         // By default, events that come from the Toa framework, or from a component that was
         // migrated from it, keep the envelope that its consumers expect.
         let is_from_toa = row.is_toa_managed || self.message_type.was_taken_over;
+        let row_id = row.id.to_string();
         Ok(Message {
             sink: self.id.sink.clone(),
-            row_id: row.id.to_string(),
+            row_id: match &self.message_type.tenant {
+                Some(tenant) => tenant.qualify(&row_id),
+                None => row_id,
+            },
             row: row.clone(),
             payload: payload.map(Arc::new),
             body,
@@ -356,15 +361,31 @@ impl Routes {
         self.declaration.is_some()
     }
 
-    /// Returns a digest that differs between instances that would route a row differently, or
-    /// `None` for a discovered outbox with the default field names.
+    /// Returns a digest that differs between instances that would route or identify a row
+    /// differently, or `None` for a discovered outbox with the default field names and no tenant.
     pub(crate) fn digest(&self) -> Option<String> {
-        if self.is_declared() {
-            return self.declaration.clone();
-        }
+        let component = if self.is_declared() {
+            self.declaration.clone()
+        } else {
+            let is_renamed = self.entity_fields != EntityFields::default();
+            is_renamed.then(|| short_digest(&self.entity_fields.to_string()))
+        };
 
-        let is_renamed = self.entity_fields != EntityFields::default();
-        is_renamed.then(|| short_digest(&self.entity_fields.to_string()))
+        match self.tenant() {
+            Some(tenant) => Some(short_digest(&format!("{component:?}{tenant}"))),
+            None => component,
+        }
+    }
+
+    /// Makes the messages of every route those of `tenant`.
+    pub fn set_tenant(&mut self, tenant: &Tenant) {
+        for route in &mut self.list {
+            Arc::make_mut(&mut route.message_type).tenant = Some(tenant.clone());
+        }
+    }
+
+    pub fn tenant(&self) -> Option<&Tenant> {
+        self.list.first()?.message_type.tenant.as_ref()
     }
 
     pub fn component(&self) -> &str {

@@ -14,6 +14,7 @@ use super::cel::Expression;
 use super::{
     encoding::to_text,
     message::{Message, MessageType},
+    tenant::{NO_TENANT, Tenant},
 };
 use crate::{
     error::{BoxError, Error},
@@ -30,6 +31,7 @@ type TemplateFn = dyn Fn(&Message) -> Result<Bson, BoxError> + Send + Sync;
 /// | --- | --- |
 /// | `namespace`, `name` | The two parts of the [component](Message::component). |
 /// | `label` | The [label or event name](Message::label). |
+/// | `tenant` | The sidecar's tenant. Rendering fails without one. |
 /// | Anything else | A [CEL](https://cel.dev) expression such as `payload.country`, `key`, `headers.tenant` or `id`. Needs the `cel` feature. |
 ///
 /// The result is a string, unless the template is a single expression, which keeps its type. A
@@ -69,6 +71,7 @@ enum Segment {
     Namespace,
     Name,
     Label,
+    Tenant,
     #[cfg(feature = "cel")]
     Expression(Arc<Expression>),
     Function(Arc<TemplateFn>),
@@ -169,7 +172,7 @@ impl Template {
             Segment::Literal(_) | Segment::Namespace | Segment::Name | Segment::Label => true,
             #[cfg(feature = "cel")]
             Segment::Expression(expression) => expression.depends_only_on_name(),
-            Segment::Function(_) => false,
+            Segment::Tenant | Segment::Function(_) => false,
         })
     }
 
@@ -181,6 +184,7 @@ impl Template {
             Segment::Namespace => "{namespace}".into(),
             Segment::Name => "{name}".into(),
             Segment::Label => "{label}".into(),
+            Segment::Tenant => "{tenant}".into(),
             #[cfg(feature = "cel")]
             Segment::Expression(expression) => format!("{{{}}}", expression.source),
             Segment::Function(_) => "{}".into(),
@@ -278,6 +282,7 @@ impl Segment {
             "namespace" => Ok(Self::Namespace),
             "name" => Ok(Self::Name),
             "label" => Ok(Self::Label),
+            "tenant" => Ok(Self::Tenant),
             #[cfg(feature = "cel")]
             _ => Expression::parse(source)
                 .map(Arc::new)
@@ -296,6 +301,7 @@ impl Segment {
             Self::Namespace => Some(route.namespace()),
             Self::Name => Some(route.name()),
             Self::Label => Some(&route.event_name),
+            Self::Tenant => route.tenant.as_ref().map(Tenant::as_str),
             _ => None,
         }
     }
@@ -305,6 +311,7 @@ impl Segment {
             #[cfg(feature = "cel")]
             Self::Expression(expression) => Ok(expression.eval(message)?),
             Self::Function(function) => catch_panic(|| function(message)),
+            Self::Tenant => Ok(message.tenant().ok_or(NO_TENANT)?.into()),
             _ => Ok(self.constant(&message.message_type).into()),
         }
     }

@@ -4,11 +4,12 @@ pub(super) const PREFIX: &str = "TOA_OUTBOX_";
 pub(super) const EVENTS_PREFIX: &str = "TOA_EVENTS_";
 
 /// Every top-level key. Includes the sidecar's, because a service may share its environment.
-pub const KEYS: [&str; 27] = [
+pub const KEYS: [&str; 28] = [
     "store",
     "store_file",
     "database",
     "schema",
+    "tenant",
     "max_connections",
     "amqp",
     "amqp_file",

@@ -14,6 +14,7 @@ use crate::{
         address::Address,
         encoding::Encoding,
         message::{Message, MessageType},
+        tenant::Tenant,
     },
     util::clock::LeaseDeadline,
 };
@@ -35,6 +36,15 @@ pub fn keyed_message(key: &str, number: i64) -> Message {
     let mut message = message("a", "{}");
     let key = key.into();
     Arc::make_mut(&mut message.row).sequence = Some(Sequence { key, number });
+    message
+}
+
+/// Builds a message of the tenant `acme`, whose row has a sequence number.
+pub fn tenant_message(key: &str) -> Message {
+    let tenant = Tenant::parse("acme").expect("the name is valid");
+    let mut message = keyed_message(key, 1);
+    message.row_id = tenant.qualify(&message.row_id);
+    Arc::make_mut(&mut message.message_type).tenant = Some(tenant);
     message
 }
 

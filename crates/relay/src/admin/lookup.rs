@@ -19,13 +19,25 @@ struct Reading<'a> {
 }
 
 impl Reading<'_> {
-    async fn matches_in(&self, outbox: &OutboxHandle) -> Result<bool> {
+    /// Returns the id of the matching row in `outbox`, which lacks the tenant of a message's id.
+    async fn find_in(&self, outbox: &OutboxHandle) -> Result<Option<&str>> {
         let component = self.component.as_deref();
         if component.is_some_and(|name| name != outbox.component.id()) {
-            return Ok(false);
+            return Ok(None);
         }
 
-        let ids = StoredId::candidates(&self.row);
+        let tenant = outbox.routes.tenant();
+        let unqualified = tenant.and_then(|tenant| tenant.unqualify(&self.row));
+        for id in unqualified.into_iter().chain([&*self.row]) {
+            if self.matches(outbox, id).await? {
+                return Ok(Some(id));
+            }
+        }
+        Ok(None)
+    }
+
+    async fn matches(&self, outbox: &OutboxHandle, id: &str) -> Result<bool> {
+        let ids = StoredId::candidates(id);
         let rows = outbox.store.summaries(&ids).await?;
         // An entity change has no name, and can have any label.
         Ok(rows.iter().any(|row| {
@@ -39,8 +51,8 @@ impl Reading<'_> {
 pub async fn find_row_id(outboxes: &[OutboxHandle], text: &str) -> Result<Option<String>> {
     for reading in readings(text) {
         for outbox in outboxes {
-            if reading.matches_in(outbox).await? {
-                return Ok(Some(reading.row.into_owned()));
+            if let Some(id) = reading.find_in(outbox).await? {
+                return Ok(Some(id.to_owned()));
             }
         }
     }

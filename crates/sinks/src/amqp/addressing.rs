@@ -16,6 +16,7 @@ use toa_outbox_core::{
         format::{EVENT_NAME, Format},
         message::Message,
         template::Template,
+        tenant::TENANT_HEADER,
     },
 };
 
@@ -198,6 +199,10 @@ impl Addressing {
         if let Some(sequence) = &message.row.sequence {
             headers.insert(KEY_HEADER, &*sequence.key);
             headers.insert(SEQUENCE_HEADER, sequence.number);
+        }
+
+        if let Some(tenant) = message.tenant() {
+            headers.insert(TENANT_HEADER, tenant);
         }
 
         if message.has_toa_envelope {

@@ -12,7 +12,7 @@ use bson::Bson;
 use serde::Serialize;
 use toa_outbox_core::{
     error::BoxError,
-    routing::{format::Format, message::Message},
+    routing::{cloud_event::escape, format::Format, message::Message, tenant::TENANT_HEADER},
 };
 
 use super::FIFO_SUFFIX;
@@ -26,7 +26,8 @@ pub(super) const MAX_REQUEST_BYTES: usize = 256 * 1024;
 /// The highest limit that a queue or topic can have.
 const MAX_MESSAGE_BYTES: usize = 1024 * 1024;
 
-/// Two of the ten attributes are ours. SNS accepts more, but drops the message on its way to SQS.
+/// Two of the ten attributes are ours, and a tenant takes a third. SNS accepts more, but drops the
+/// message on its way to SQS.
 const MAX_HEADERS: usize = 8;
 
 const MAX_GROUP_BYTES: usize = 128;
@@ -55,6 +56,8 @@ struct Metadata<'a> {
     row: &'a str,
     label: &'a str,
     component: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    tenant: Option<&'a str>,
     time: Option<String>,
     content_type: &'a str,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -88,7 +91,7 @@ impl<'a> Entry<'a> {
         let group = if is_fifo {
             Some(fifo_group(message))
         } else {
-            message.routing_key()
+            message.routing_key().map(Cow::from)
         };
         let entry = Self {
             message,
@@ -167,14 +170,18 @@ pub(super) fn attributes<'a>(
         .into_iter()
         .filter(|(name, _)| !broker::is_reserved(name))
         .partition(|(name, value)| is_attribute_name(name) && is_attribute_value(value));
-    if attributes.len() > MAX_HEADERS {
+    let tenant = message
+        .tenant()
+        .map(|name| (TENANT_HEADER.into(), escape(name)));
+    let max_headers = MAX_HEADERS - usize::from(tenant.is_some());
+    if attributes.len() > max_headers {
         // A filter policy cannot read `toa-meta`, so the sink's own headers move there last.
         attributes.sort_by_key(|(name, _)| {
             let is_own = format.headers.iter().any(|(own, _)| own == name);
             let trace_rank = TRACE_HEADERS.iter().position(|trace| trace == name);
             (!is_own, trace_rank)
         });
-        other_headers.extend(attributes.drain(MAX_HEADERS..));
+        other_headers.extend(attributes.drain(max_headers..));
     }
 
     let (key, seq) = message.numbering().unzip();
@@ -182,6 +189,7 @@ pub(super) fn attributes<'a>(
         row: message.row_id(),
         label: message.label(),
         component: message.component(),
+        tenant: message.tenant(),
         time: message.rfc3339_time(),
         content_type: message.content_type(),
         encoding: (!is_json(message)).then_some("base64"),
@@ -190,6 +198,7 @@ pub(super) fn attributes<'a>(
         headers: other_headers.into_iter().collect(),
     })?;
 
+    attributes.extend(tenant);
     attributes.push(("toa-event".into(), message.full_name().into()));
     attributes.push((
         "toa-meta".into(),
@@ -199,20 +208,23 @@ pub(super) fn attributes<'a>(
 }
 
 /// Events without a key need no order, unless it is that of the whole outbox.
-fn fifo_group(message: &Message) -> &str {
+fn fifo_group(message: &Message) -> Cow<'_, str> {
     let fallback = if message.is_ordered {
         message.component()
     } else {
         message.row_id()
     };
-    message.routing_key().or(message.key()).unwrap_or(fallback)
+    let chosen = message.routing_key().map(Cow::from);
+    chosen
+        .or_else(|| message.qualified_key())
+        .unwrap_or(fallback.into())
 }
 
 /// Returns `group`, or its hash if AWS would refuse it.
-fn group_id(group: &str) -> Cow<'_, str> {
+fn group_id(group: Cow<'_, str>) -> Cow<'_, str> {
     let is_visible = group.bytes().all(|byte| byte.is_ascii_graphic());
     if is_visible && (1..=MAX_GROUP_BYTES).contains(&group.len()) {
-        group.into()
+        group
     } else {
         hex::encode(digest(&SHA256, group.as_bytes())).into()
     }
@@ -241,4 +253,31 @@ pub(super) fn is_attribute_name(name: &str) -> bool {
         prefix.eq_ignore_ascii_case("aws") || prefix.eq_ignore_ascii_case("amazon")
     });
     name.len() <= MAX_NAME_BYTES && name.split('.').all(is_segment) && !is_reserved
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use bson::doc;
+    use toa_outbox_core::{model::event::Change, sink::fixtures::tenant_message};
+
+    use super::*;
+
+    #[test]
+    fn tenant_has_its_own_groups_and_one_of_the_ten_attributes() {
+        let mut change = Change::created(doc! {});
+        change.headers = (0..10).map(|n| (format!("h{n}"), n.into())).collect();
+        let mut message = tenant_message("order-7");
+        Arc::make_mut(&mut message.row).event = change.into();
+        message.address.destination = "orders.fifo".into();
+
+        let entry = Entry::new(&message, &Format::default(), true).unwrap();
+        assert_eq!(entry.group.as_deref(), Some("acme/order-7"));
+        assert_eq!(entry.attributes.len(), 10);
+
+        let attributes: BTreeMap<_, _> = entry.attributes.into_iter().collect();
+        assert_eq!(attributes["toa-tenant"], "acme");
+        assert!(attributes["toa-meta"].contains(r#""row":"acme/a""#));
+    }
 }

@@ -25,6 +25,7 @@ pub(crate) fn encode_lines(batch: &[Message]) -> Result<Vec<u8>, BoxError> {
         line.add("row", message.row_id())?;
         line.add("label", message.label())?;
         line.add("component", message.component())?;
+        line.add_tenant(message)?;
         line.add("time", message.rfc3339_time())?;
         line.add_entity(message)?;
         line.add_sequence(message)?;
@@ -47,6 +48,12 @@ impl ObjectWriter {
     pub(crate) fn add(&mut self, name: &str, value: impl Serialize) -> Result<(), BoxError> {
         self.name(name);
         Ok(serde_json::to_writer(&mut self.0, &value)?)
+    }
+
+    pub(crate) fn add_tenant(&mut self, message: &Message) -> Result<(), BoxError> {
+        message
+            .tenant()
+            .map_or(Ok(()), |name| self.add("tenant", name))
     }
 
     pub(crate) fn add_entity(&mut self, message: &Message) -> Result<(), BoxError> {

@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use toa_outbox_core::routing::{cloud_event::escape, message::Message};
+use toa_outbox_core::routing::{cloud_event::escape, message::Message, tenant::TENANT_HEADER};
 
 /// The headers with the key and the sequence number of a numbered row.
 pub(crate) const KEY_HEADER: &str = "toa-key";
@@ -15,6 +15,7 @@ pub(crate) fn headers(message: &Message) -> impl Iterator<Item = (&'static str, 
         Some(("toa-row", escape(message.row_id()))),
         Some(("toa-label", escape(message.label()))),
         Some(("toa-component", escape(message.component()))),
+        message.tenant().map(|name| (TENANT_HEADER, escape(name))),
         message.rfc3339_time().map(|time| ("toa-time", time.into())),
         numbering.map(|(key, _)| (KEY_HEADER, escape(key))),
         numbering.map(|(_, number)| (SEQUENCE_HEADER, number.to_string().into())),

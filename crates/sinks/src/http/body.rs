@@ -59,6 +59,7 @@ fn encode_plain(message: &Message) -> Result<Vec<u8>, BoxError> {
     object.add("row", message.row_id())?;
     object.add("label", message.label())?;
     object.add("component", message.component())?;
+    object.add_tenant(message)?;
     object.add_entity(message)?;
     object.add_sequence(message)?;
     object.add("time", message.rfc3339_time())?;

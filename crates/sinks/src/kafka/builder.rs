@@ -33,7 +33,7 @@ impl KafkaBuilder {
                 .event
                 .source()
                 .and_then(|source| source.key.clone());
-            Ok(copied.unwrap_or_else(|| message.key().into()))
+            Ok(copied.unwrap_or_else(|| message.qualified_key().as_deref().into()))
         });
         let format = Format::default()
             .destination(Template::built_in(DEFAULT_TOPIC))

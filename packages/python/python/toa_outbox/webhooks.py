@@ -23,7 +23,7 @@ class InvalidSignature(Exception):
 def verify(headers: Any, body: bytes | bytearray | str, secret: str) -> None:
     """Verifies a webhook request's signature, and that its timestamp is within five minutes of now.
 
-    This covers the body, `webhook-id`, and the headers `toa-component`, `toa-label` and `toa-row`.
+    This covers the body, `webhook-id`, and the headers `toa-component`, `toa-label`, `toa-row` and `toa-tenant`.
 
     Args:
         headers: The request headers, as provided by your web framework.
@@ -55,6 +55,10 @@ def verify(headers: Any, body: bytes | bytearray | str, secret: str) -> None:
 
     if signed_id(fields) is None:
         raise InvalidSignature("The headers toa-component, toa-label and toa-row do not match the signed webhook-id.")
+
+    # The id of a tenant's event starts with the tenant.
+    if "toa-tenant" in fields and webhook_id.split("/", 3)[2:-1] != [fields["toa-tenant"]]:
+        raise InvalidSignature("The header toa-tenant does not match the signed webhook-id.")
 
 
 def signed_id(fields: Mapping[str, Any]) -> dict[str, str] | None:

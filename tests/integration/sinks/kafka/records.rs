@@ -195,3 +195,18 @@ async fn copied_record_keeps_its_binary_key_and_content_type() {
     assert_eq!(record.null_headers, ["id"]);
     assert!(record.is_tombstone);
 }
+
+#[store_test(mongodb)]
+async fn tenant_is_part_of_the_key_and_the_id() {
+    let kafka = shared().await;
+    let fixture = with_sink(&kafka.brokers(), "").await.with("TENANT", "acme");
+    let topic = topic_of(&fixture, "placed");
+    kafka.create_topic(&topic, 1).await;
+    let id = fixture.insert(numbered("placed", "order-7", 0, 0)).await;
+    let _sidecar = fixture.start();
+
+    let record = &kafka.wait_for(&topic, 1).await[0];
+    assert_eq!(record.key.as_deref(), Some("acme/order-7"));
+    assert_eq!(record.header("toa-tenant"), Some("acme"));
+    assert_eq!(record.header("toa-row"), Some(&*format!("acme/{id}")));
+}

@@ -240,6 +240,7 @@ impl<'a> FieldRef<'a> {
             }
             (_, "id") => Self::Text(variables.message?.row_id()),
             (_, "component") => Self::Text(variables.message?.component()),
+            (_, "tenant") => Self::Text(variables.message?.tenant()?),
             (_, "label") => Self::Text(variables.message?.label()),
             (_, "headers") => Self::Document(event.headers()),
             (_, "payload") if variables.has_binary_payload() => return None,

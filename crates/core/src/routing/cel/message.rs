@@ -11,7 +11,7 @@ use super::{
     payload::eval_payload,
     scope::{self, MESSAGE_FIELDS},
 };
-use crate::routing::{filter::Condition, message::Message};
+use crate::routing::{filter::Condition, message::Message, tenant::NO_TENANT};
 
 /// Compiles a sink's filter. A constant one must be a boolean.
 pub fn compile_filter(source: &str) -> Result<Condition, String> {
@@ -47,6 +47,7 @@ fn with_filter_hint(error: String) -> String {
 pub(crate) struct Expression {
     pub(crate) source: String,
     parsed: IdedExpr,
+    reads_tenant: bool,
 }
 
 impl Expression {
@@ -54,8 +55,11 @@ impl Expression {
     pub(crate) fn parse(source: &str) -> Result<Self, String> {
         let parsed = parse(source, &MESSAGE_FIELDS)?;
         eval_constant(&parsed)?;
-        let source = source.to_owned();
-        Ok(Self { source, parsed })
+        Ok(Self {
+            source: source.to_owned(),
+            reads_tenant: scope::reads_tenant(&parsed),
+            parsed,
+        })
     }
 
     /// Returns `true` if `source` is a valid expression that references the event.
@@ -68,6 +72,11 @@ impl Expression {
     }
 
     pub(crate) fn eval(&self, message: &Message) -> Result<Bson, String> {
+        // `||` and `&&` could absorb CEL's own error, and a filter would then drop the event.
+        if self.reads_tenant && message.tenant().is_none() {
+            return Err(NO_TENANT.into());
+        }
+
         let event = decode(&message.row.event)?;
         let variables = Variables {
             message: Some(message),

@@ -12,7 +12,7 @@ use super::{
 use crate::model::event::EVENT_FIELDS;
 
 /// The variables that filters and templates have in addition to the fields of the event.
-pub(super) const MESSAGE_FIELDS: [&str; 3] = ["id", "component", "label"];
+pub(super) const MESSAGE_FIELDS: [&str; 4] = ["id", "component", "label", "tenant"];
 
 /// Fails if `expression` uses an unknown function, or a variable that is neither a field of the
 /// event nor in `extra`.
@@ -46,10 +46,14 @@ pub(super) fn has_variables(expression: &IdedExpr) -> bool {
     variables.iter().any(is_known)
 }
 
+pub(super) fn reads_tenant(expression: &IdedExpr) -> bool {
+    References::new(expression).variables.contains(&"tenant")
+}
+
 /// Returns `true` if `expression` has the same value for all events with one name.
 pub(super) fn depends_only_on_name(expression: &IdedExpr) -> bool {
     let variables = References::new(expression).variables;
-    let is_content = |name: &&str| EVENT_FIELDS.contains(name) || *name == "id";
+    let is_content = |name: &&str| EVENT_FIELDS.contains(name) || ["id", "tenant"].contains(name);
     !variables.iter().any(is_content)
 }
 

@@ -1,0 +1,95 @@
+//! The tenant of an event, and how it becomes part of the event's identity.
+//!
+//! A message's id starts with its tenant. Every inbox and every broker deduplicates by that id, so
+//! none of them has to know about tenants to keep their events apart.
+
+use std::{borrow::Cow, fmt, sync::Arc};
+
+use crate::model::canonical::digest;
+
+/// The header that names a message's tenant. Only the relay sets it.
+pub const TENANT_HEADER: &str = "toa-tenant";
+
+/// The error of a template or a filter that needs a tenant.
+pub(super) const NO_TENANT: &str =
+    "the event has no tenant; set `tenant` in the sidecar's settings";
+
+/// The limit of both MongoDB and PostgreSQL.
+const MAX_NAME_BYTES: usize = 63;
+
+/// The limit of an AMQP `message_id`, and of the id of a row.
+const MAX_ID_BYTES: usize = 255;
+
+/// The name of a customer whose events have a database of their own.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Tenant(Arc<str>);
+
+impl Tenant {
+    pub const EXPECTED: &str = "one name of 1 to 63 bytes, without `/`, `*`, `,` or quotes";
+
+    /// Returns `None` unless `name` is as [expected](Self::EXPECTED).
+    pub fn parse(name: &str) -> Option<Self> {
+        let is_reserved = |c: char| c.is_control() || "/*,\"'".contains(c);
+        let is_valid = (1..=MAX_NAME_BYTES).contains(&name.len())
+            && name.trim() == name
+            && !name.contains(is_reserved);
+        is_valid.then(|| Self(name.into()))
+    }
+
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+
+    /// Returns `<tenant>/<id>`. An `id` that would make this too long is replaced by its SHA-256.
+    pub fn qualify(&self, id: &str) -> String {
+        let id: Cow<str> = if self.0.len() + 1 + id.len() > MAX_ID_BYTES {
+            hex::encode(digest(id.as_bytes())).into()
+        } else {
+            id.into()
+        };
+        [self.as_str(), &id].join("/")
+    }
+
+    /// Returns the row's id in a [qualified](Self::qualify) one, if that is of this tenant.
+    pub fn unqualify<'a>(&self, id: &'a str) -> Option<&'a str> {
+        id.strip_prefix(self.as_str())?.strip_prefix('/')
+    }
+}
+
+impl fmt::Display for Tenant {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(&self.0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn name_is_validated() {
+        for name in ["tenant-42", "Acme Corp", "müller.de", &"x".repeat(63)] {
+            assert_eq!(Tenant::parse(name).unwrap().as_str(), name);
+        }
+        for name in ["", " a", "a/b", "a_*", "a,b", "a\n", "'a'", &"x".repeat(64)] {
+            assert_eq!(Tenant::parse(name), None, "{name}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn ids_stay_distinct_and_within_the_limit(
+            events in prop::collection::btree_set(("[ab]{1,2}", "(x{250})?[ab/]{1,5}"), 2..20),
+        ) {
+            let ids: std::collections::BTreeSet<_> = events
+                .iter()
+                .map(|(tenant, id)| Tenant::parse(tenant).unwrap().qualify(id))
+                .collect();
+
+            prop_assert_eq!(ids.len(), events.len());
+            prop_assert!(ids.iter().all(|id| id.len() <= MAX_ID_BYTES));
+        }
+    }
+}

@@ -1,0 +1,3 @@
+//! Events that belong to a tenant.
+
+mod identity;
