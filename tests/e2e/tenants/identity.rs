@@ -55,7 +55,7 @@ async fn same_id_in_two_tenants_is_two_events_in_rabbitmq() {
 async fn same_id_in_two_tenants_has_two_ids_in_the_envelope_of_toa() {
     let tenants = acme_and_globex().await;
     let consumer = tenants[0].consumer(EVENT).await;
-    let config = "[[sink]]\nname = 'amqp'\nenvelope = 'toa'\n";
+    let config = "[[sink]]\nname = 'amqp'\nkind = 'amqp'\nenvelope = 'toa'\n";
     let _sidecars = tenants.each_ref().map(|tenant| tenant.start_with(config));
     consumer.wait_for(2, TIMEOUT).await;
 
@@ -71,7 +71,7 @@ async fn every_form_of_a_message_names_the_tenant() {
     fixture.config += &format!("[[sink]]\nname = 'file'\nkind = 'file'\npath = {path:?}\n");
     fixture.add_sink("single", "");
     fixture.add_sink("batch", "batch_size = 10");
-    fixture.add_sink("cloud", "format = 'cloudevents'");
+    fixture.add_sink("cloud", "cloud_events = true");
     fixture.insert(forged()).await;
     let _sidecar = fixture.start();
     fixture.wait_published().await;
