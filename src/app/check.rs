@@ -8,7 +8,6 @@ use std::collections::BTreeSet;
 
 use toa_outbox_core::{
     error::{Error, Result},
-    lease::group::snapshot::MembershipSnapshot,
     model::{event::EventKind, route::RouteId},
     routing::outbox_name::OutboxNames,
     sink::{
@@ -34,7 +33,7 @@ use toa_outbox_relay::{
         Observations,
         probe::{OutboxProbe, Probe, StartupFailure},
     },
-    registry::RegistrySnapshot,
+    registry::{Registry, RegistrySnapshot},
     relay::attach::check::{CheckedOutbox, DryRun},
 };
 use toa_outbox_sinks::config::Check;
@@ -152,7 +151,8 @@ impl Inspection {
         }
 
         // Observing needs both the membership and the registry. Report each that fails to load.
-        let membership = MembershipSnapshot::load(database)
+        let membership = Registry::new(database)
+            .load_membership()
             .await
             .map_err(|error| fail(database.groups_name(), error));
         match load_registry(database, &outboxes.handles).await {

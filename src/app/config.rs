@@ -14,6 +14,7 @@ mod expressions;
 mod file;
 mod process;
 pub(crate) mod sinks;
+mod tenants;
 
 use serde::Deserialize;
 use toa_outbox_core::{
@@ -96,7 +97,7 @@ impl Config {
             &process.entity_fields,
         )?;
 
-        Ok(Self {
+        let mut config = Self {
             process,
             sinks: sinks::build_all(tables.sink, &root, &components, &settings)?,
             env_selector,
@@ -106,7 +107,9 @@ impl Config {
             file,
             layer,
             database: OnceCell::new(),
-        })
+        };
+        config.prepare_for_tenants()?;
+        Ok(config)
     }
 
     pub(crate) fn role(&self) -> RelayRole {

@@ -84,10 +84,15 @@ impl Outboxes {
 
         let mut handles = Vec::new();
         for component in candidates.components {
+            let mut routes = config.routes(&component)?;
+            if let Some(tenancy) = database.tenancy() {
+                routes.set_tenant(&tenancy.tenant);
+            }
+
             handles.push(OutboxHandle {
                 // How each sink would render a message, for display without starting the sink.
                 previews: config.previews()?,
-                routes: Arc::new(config.routes(&component)?),
+                routes: Arc::new(routes),
                 // With nothing configured, `routes` are only the defaults, and a running relay may
                 // have others.
                 has_assumed_routes: config.components.is_empty() && config.sinks.is_empty(),

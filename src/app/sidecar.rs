@@ -35,6 +35,7 @@ use toa_outbox_relay::{
             registration::Activation,
         },
     },
+    tenants,
 };
 use tokio::time::{sleep, timeout};
 
@@ -124,13 +125,17 @@ impl Sidecar {
         // `outlast_outage` retries a step while the database is down. Meanwhile, `report` shows the
         // error in the health endpoint, with 0 outboxes attached.
         let report = |error| health.set_outboxes(0, &[error]);
-        let claim = async || attach::claim(database, settings, role).await;
+        // Unlike other databases, a home needs no outbox.
+        let directory = config.directory(database)?;
+        let checked_as = directory.as_ref().map_or(role, |_| RelayRole::Declaring);
+        let claim = async || attach::claim(database, settings, checked_as).await;
         let (guard, cache) = outlast_outage(report, claim).await?;
 
         // `membership` divides the lanes among the instances. `attacher` prepares outboxes for
         // relaying.
         let membership = Membership::new(settings, connections.membership.clone());
-        let mut attacher = Attacher::new(settings, role, cache.clone(), &workers);
+        let mut attacher = Attacher::new(settings, role, cache.clone(), &workers.workers);
+        attacher.is_home = directory.is_some();
         let discovery = Discovery::default();
 
         // Find the outboxes to start with, and register the sinks for them. `activation` holds the
@@ -175,6 +180,12 @@ impl Sidecar {
             config,
         };
 
+        if let Some(directory) = directory {
+            let config = sidecar.config.clone();
+            let digest = config.tenants_digest();
+            let router = Box::new(move |component: &Component| config.routes(component));
+            tenants::serve(&sidecar.relay, directory, router, &digest);
+        }
         sidecar.attach_initial(database, initial).await;
 
         if sidecar.config.settings.defer {

@@ -516,7 +516,7 @@ impl<D> Builder<D> {
 
         let workers = self.build_workers(&routes)?;
         let membership = Membership::new(&self.settings, database.clone());
-        let attacher = Attacher::new(&self.settings, role, cache, &workers);
+        let attacher = Attacher::new(&self.settings, role, cache, &workers.workers);
 
         // `plan` validates the routes and adds the settings of their sinks. `prepare_declared` then
         // prepares the outbox's schema and registers them.

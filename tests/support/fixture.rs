@@ -22,6 +22,7 @@ mod sql_seeds;
 pub mod state;
 mod statements;
 mod store;
+mod tenants;
 mod usage;
 
 pub use base::{Fixture, OUTBOX};

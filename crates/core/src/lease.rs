@@ -12,6 +12,7 @@
 pub mod group;
 mod member;
 pub mod protocol;
+pub mod tenants;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -214,26 +215,27 @@ impl Leases {
     /// Subscribes an outbox. It owns no lanes until it [serves](Ownership::serve) a route and is
     /// passed to [`join`](Self::join).
     pub fn subscribe(&self, outbox: &str, routes: &Routes) -> Ownership {
-        let (lanes, receiver) = watch::channel(LanesBySink::new());
         let component = routes.digest();
         let declarations = routes.list.iter().map(|route| {
             let digests = component.iter().chain(&route.sink_digest).cloned();
             digests.reduce(|component, sink| component + &sink)
         });
 
-        let subscriber = LaneSubscriber {
+        self.own(LaneSubscriber {
             name: outbox.to_owned(),
             routes: routes.ids(RouteSet::all()),
             orders: routes.list.iter().map(|route| route.order).collect(),
             declarations: declarations.collect(),
             served: Mutex::default(),
-            lanes,
-        };
+            lanes: watch::Sender::default(),
+        })
+    }
 
+    fn own(&self, subscriber: LaneSubscriber) -> Ownership {
         Ownership {
+            lanes: subscriber.lanes.subscribe(),
             subscriber: Arc::new(subscriber),
             subscriptions: self.subscriptions.clone(),
-            lanes: receiver,
             filter: RouteSet::all(),
         }
     }

@@ -90,6 +90,15 @@ impl Operations {
         operation
     }
 
+    /// Reports that `name` is failing, until the handle is dropped. The caller has logged why. It
+    /// is no issue of any sink, and leaves the instance ready.
+    pub fn add_warning(&self, name: String) -> Operation {
+        let scope = IssueScope::Maintenance(None);
+        let operation = self.insert(name.clone(), Some(scope), Some(Vec::new()));
+        lock(&operation.0.state).error = Some(name);
+        operation
+    }
+
     fn insert(
         &self,
         name: String,

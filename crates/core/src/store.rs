@@ -20,6 +20,7 @@ pub mod migration;
 pub(crate) mod scan;
 pub(crate) mod schema;
 pub mod state;
+pub mod tenants;
 
 use std::{sync::Arc, time::Duration};
 

@@ -17,6 +17,7 @@ use toa_outbox_core::{
         database::{Capabilities, NameFilter},
         documents::REGISTRY_COLLECTION,
         feed::{InsertFeed, OutboxSet, change_stream::POLL_INTERVAL},
+        tenants::Tenancy,
     },
     telemetry::command::CliCommand,
     util::clock::format_secs,
@@ -74,6 +75,7 @@ impl Database for MongoDatabase {
             commit_log: Some(self),
             // MongoDB has no triggers.
             copy_triggers: None,
+            tenants: Some(self),
             wording: Wording {
                 check_connection: "check the connection string: hosts, replicaSet, user and \
                                    password, tls options",
@@ -87,6 +89,10 @@ impl Database for MongoDatabase {
                 },
             },
         }
+    }
+
+    fn tenancy(&self) -> Option<&Tenancy> {
+        self.tenancy.as_ref()
     }
 
     async fn naming(&self) -> Result<Naming> {

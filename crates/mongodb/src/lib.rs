@@ -22,6 +22,7 @@ mod inspect;
 pub mod rows;
 mod schema;
 mod store;
+mod tenants;
 
 #[cfg(feature = "test-util")]
 pub use collection::Interceptor;

@@ -3,6 +3,7 @@
 //!
 //! - [`relay`] starts and stops everything, and attaches the outboxes.
 //! - `source` finds rows, [`pipeline`] sends them, and `upkeep` runs the background tasks.
+//! - [`tenants`] runs a relay for each tenant that has work.
 //! - [`registry`] records which sinks get which rows.
 //! - [`health`] turns observations into issues.
 //! - [`admin`] lists, replays and discards rows, for the library, the CLI and the console.
@@ -24,4 +25,5 @@ pub mod pipeline;
 pub mod registry;
 pub mod relay;
 mod source;
+pub mod tenants;
 pub mod upkeep;

@@ -11,6 +11,7 @@
 //! - `{ consumers }`: the partitions of a sink that have had [consumers]
 //! - `{ health, instance }`: the [health report](health) of a sink on one instance
 //! - `{ cursor }` and `{ watermark }`: the [positions](cursors) of an ordered sink
+//! - `{ link }`, `{ wake }` and `{ tenants }`: what connects [tenants] with their home
 //! - `{ approval, .. }`: an operator's [approval](records::Approval)
 //!
 //! Registering only adds, and nothing expires: only an operator [removes](removal) a route. Every
@@ -24,7 +25,6 @@ pub mod cursors;
 pub mod discovery;
 mod edit;
 mod health;
-mod issue;
 mod limit;
 mod manifest;
 pub mod moved;
@@ -35,13 +35,15 @@ mod removal;
 pub mod renamed;
 pub(crate) mod snapshot;
 mod streaks;
+pub mod tenants;
 #[cfg(test)]
 mod tests;
 
-use std::{fmt::Display, time::Duration};
+use std::{fmt::Display, sync::Arc, time::Duration};
 
-use crate::registry::snapshot::REGISTRY_MAX_AGE;
+use crate::registry::{cache::RegistryCache, snapshot::REGISTRY_MAX_AGE};
 use bson::{DateTime, Document, deserialize_from_document};
+use futures::{FutureExt, future::BoxFuture};
 use toa_outbox_core::{
     error::{Error, Result},
     model::{pause::Pause, route::RouteId, sink::Order},
@@ -55,8 +57,7 @@ use toa_outbox_core::{
 use records::{Lossless, OutboxRecord, SinkControls, StoredRoute, StoredSink, StreakRecord};
 
 pub(crate) use consumers::ConsumerHistory;
-pub(crate) use health::ISSUE_TTL;
-pub(crate) use issue::ReportedIssue;
+pub(crate) use health::{ISSUE_TTL, issue::ReportedIssue};
 pub use manifest::Author;
 pub use records::RegistrationId;
 pub(crate) use snapshot::{Registration, RemovedRegistration};
@@ -69,6 +70,8 @@ pub(crate) const PROPAGATION_DELAY: Duration = Duration::from_secs(45);
 #[derive(Clone)]
 pub struct Registry {
     database: DatabaseRef,
+    /// Set in the relay of a tenant.
+    home_cache: Option<Arc<RegistryCache>>,
 }
 
 /// The routes and options that an instance registers for one sink and scope.
@@ -169,6 +172,14 @@ impl RegistrySnapshot {
             self.add_controls(sink, &deserialize_from_document(document)?);
         } else if let Some((sink, instance)) = key("health").zip(key("instance")) {
             self.add_report(sink, instance, deserialize_from_document(document)?);
+        } else if key("link").as_deref() == Some("home") {
+            self.home_link = Some(deserialize_from_document(document)?);
+        } else if let Some(tenant) = key("wake") {
+            self.wake_requests
+                .insert(tenant, deserialize_from_document(document)?);
+        } else if let Some(instance) = key("tenants") {
+            self.tenant_reports
+                .insert(instance, deserialize_from_document(document)?);
         } else if let Some((outbox, sink)) = cursors::parse_id(id) {
             self.add_cursor(outbox, sink, deserialize_from_document(document)?);
         }
@@ -205,6 +216,7 @@ impl Registry {
     pub fn new(database: &DatabaseRef) -> Self {
         Self {
             database: database.clone(),
+            home_cache: None,
         }
     }
 
@@ -311,7 +323,19 @@ impl Registry {
                 .insert(document)
                 .map_err(|error| self.damaged(operation, id, error))?;
         }
-        Ok(snapshot)
+        self.add_home(snapshot).await
+    }
+
+    /// Completes the snapshot of a tenant with what it [inherits](tenants).
+    fn add_home(&self, mut snapshot: RegistrySnapshot) -> BoxFuture<'_, Result<RegistrySnapshot>> {
+        // Boxed, because reading the home is a recursion.
+        async move {
+            if let Some(tenancy) = self.database.tenancy() {
+                snapshot.inherit(&tenancy.tenant, &*self.load_home(tenancy).await?);
+            }
+            Ok(snapshot)
+        }
+        .boxed()
     }
 
     async fn empty_snapshot(&self) -> Result<RegistrySnapshot> {

@@ -32,6 +32,7 @@ mod outbox;
 mod polls;
 pub mod standalone;
 mod supervisor;
+pub(crate) mod tenant;
 
 use std::{
     sync::{
@@ -71,7 +72,7 @@ use crate::{
         in_flight::InFlight,
         outbox_state::OutboxState,
         outboxes::Outboxes,
-        pump_timer::PollRange,
+        pump_timer::{PollRange, PollTrigger},
         stats::{StatsCollector, StatsWriter},
         worker::{SinkHandle, Worker, Workers, names_of},
     },
@@ -99,7 +100,7 @@ use crate::{
 };
 use attach::{Attacher, PlannedOutbox};
 use polls::Polls;
-use supervisor::{Supervisor, Task};
+use supervisor::{Extent, Supervisor, Task};
 
 pub use crate::upkeep::gauges::GaugeScope;
 pub use outbox::AttachedOutbox;
@@ -174,6 +175,7 @@ impl Relay {
         // has died, which also triggers `stop`.
         let (tasks, task_rx) = mpsc::unbounded_channel();
         let mut supervisor = Supervisor {
+            extent: Extent::Relay,
             delivery_tasks: workers.tasks,
             completion_tasks: JoinSet::new(),
             task_rx,
@@ -222,17 +224,7 @@ impl Relay {
 
     /// Starts refreshing the registry, storing health reports and looking for renamed outboxes.
     fn start_registry(&self, attacher: &Attacher) {
-        // These two are `Completion` tasks, so that they keep running while a shutdown drains.
-        let maintainer = RegistryMaintainer::new(
-            &self.registry,
-            &self.outboxes,
-            &self.settings,
-            &attacher.requests,
-            &self.operations,
-        );
-        self.spawn(Task::Completion(
-            maintainer.run(self.drained.clone()).boxed(),
-        ));
+        self.start_maintainer(attacher);
 
         // A registration without an outbox applies to all discovered ones, and its routes are event
         // selectors. They are reported so that `sinks narrow` keeps those still in use.
@@ -264,6 +256,20 @@ impl Relay {
         ));
     }
 
+    /// Like the reporter, it is a `Completion` task, which keeps running while a shutdown drains.
+    fn start_maintainer(&self, attacher: &Attacher) {
+        let maintainer = RegistryMaintainer::new(
+            &self.registry,
+            &self.outboxes,
+            &self.settings,
+            &attacher.requests,
+            &self.operations,
+        );
+        self.spawn(Task::Completion(
+            maintainer.run(self.drained.clone()).boxed(),
+        ));
+    }
+
     /// Starts delivering the rows of these outboxes, in the lanes assigned to this instance.
     ///
     /// The first call also starts the tasks that watch all outboxes, so make it even without any.
@@ -280,6 +286,11 @@ impl Relay {
         // Join the sinks' groups last, so that the dispatchers exist when lanes are assigned.
         if !subscribers.is_empty() {
             self.leases.join(subscribers);
+        }
+
+        // The relay of the home watches and counts for all tenants.
+        if self.database.tenancy().is_some() {
+            return attached;
         }
 
         self.first_attach.call_once(|| {
@@ -359,7 +370,11 @@ impl Relay {
             }
 
             let sink = SinkHandle::new(worker, routes, sink_routes, metrics, completions.clone())
-                .with_sequencer(store.name(), self.settings.interval);
+                .with_sequencer(
+                    store.name(),
+                    self.database.tenancy(),
+                    self.settings.interval,
+                );
             sinks.push(Arc::new(sink));
         }
         sinks
@@ -548,7 +563,10 @@ impl Relay {
         let source = match capabilities.new_rows {
             NewRows::Stream(source) => source,
             NewRows::Poll { min, max } => {
-                return self.outboxes.set_polling(Some(PollRange { min, max }));
+                let trigger = PollTrigger::Rows;
+                return self
+                    .outboxes
+                    .set_polling(Some(PollRange { min, max, trigger }));
             }
         };
 

@@ -15,6 +15,7 @@ use toa_outbox_core::{
         check::{ClockSkew, CommitStall, ServerReport, Wording},
         database::{Capabilities, NameFilter},
         feed::{InsertFeed, OutboxSet},
+        tenants::Tenancy,
     },
 };
 
@@ -92,12 +93,17 @@ impl Database for SqlHandle {
             },
             commit_log: None,
             copy_triggers: Some(self),
+            tenants: (self.dialect == Dialect::Postgres).then_some(self),
             wording: Wording {
                 check_connection: "`toa-outbox config` shows which URL is used",
                 valid_outbox: "columns, indexes and rows are valid",
                 fix_malformed: |_| "and fix or delete them".to_owned(),
             },
         }
+    }
+
+    fn tenancy(&self) -> Option<&Tenancy> {
+        self.tenancy.as_ref()
     }
 
     async fn naming(&self) -> Result<Naming> {

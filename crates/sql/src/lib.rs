@@ -34,6 +34,7 @@ mod names;
 mod rows;
 pub mod schema;
 mod store;
+mod tenants;
 mod text;
 
 pub use connection::{driver::SqlDriver, handle::SqlHandle};

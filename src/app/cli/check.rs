@@ -26,7 +26,9 @@ use crate::app::{check::inspect, config::Config, health::is_served_at, outboxes:
 /// Prints each check that passed, each cause and each note. Fails if an issue is an error.
 pub(super) async fn run(target: &Target, options: &Options) -> CliResult {
     let config = options.load_relay_config()?;
-    let database = config.connect_fail_fast().await?;
+    let database = config
+        .select_tenant(config.connect_fail_fast().await?)
+        .await?;
     // Fail at once if a pattern in a sink's `events` can never match.
     check_patterns(&database, &config).await?;
 

@@ -2,7 +2,10 @@
 
 use bytesize::ByteSize;
 use serde_json::{Map, Value, json};
-use toa_outbox_core::{routing::tenant::Tenant, util::clock::format_duration};
+use toa_outbox_core::{
+    routing::tenant::{Tenant, TenantPatterns},
+    util::clock::format_duration,
+};
 
 use super::{
     failure::CliResult,
@@ -107,6 +110,10 @@ fn summarize_settings(config: &Config) -> Map<String, Value> {
         ("database", masked(process.database.as_deref())),
         ("schema", masked(process.schema.as_deref())),
         ("tenant", json!(process.tenant.as_ref().map(Tenant::as_str))),
+        (
+            "tenants",
+            json!(process.tenants.as_ref().map(TenantPatterns::as_slice)),
+        ),
         ("mandatory", json!(settings.mandatory)),
         ("interval", duration(settings.interval)),
         ("batch", json!(settings.batch)),

@@ -8,6 +8,7 @@
 
 mod from;
 mod moved;
+mod tenants;
 
 use clap::Args;
 use serde_json::{Value, json};
@@ -173,6 +174,12 @@ impl Init {
             copy = Some((triggers, trigger));
         }
         self.check_support(database).await?;
+        if self.outboxes.is_empty()
+            && !self.target.is_filtered()
+            && let Some(directory) = config.directory(database)?
+        {
+            return tenants::init_all(&self, &config, &directory, options).await;
+        }
 
         let initializer = Initializer {
             args: &self,
@@ -194,6 +201,7 @@ impl Init {
         if is_discovering && self.outboxes.is_empty() {
             upgrade_others(database).await?;
         }
+        Registry::new(database).request_wake().await?;
         Ok(())
     }
 
@@ -437,7 +445,8 @@ impl Initializer<'_> {
         if names.is_empty() && !is_filtered {
             names.extend(declared.iter().map(Component::outbox_name));
         }
-        if names.is_empty() && !is_filtered {
+        // A bare `init` must not give every tenant another outbox.
+        if names.is_empty() && !is_filtered && self.config.process.tenants.is_none() {
             names.extend(
                 self.database
                     .naming()

@@ -40,8 +40,12 @@ pub(super) struct Options {
     /// SQL schema of the outbox tables; defaults to the connection's [TOA_OUTBOX_SCHEMA]
     #[arg(long, value_name = "NAME", help_heading = CONNECTION, hide_short_help = true)]
     schema: Option<String>,
-    /// Name of the tenant that the database belongs to; its messages get the header toa-tenant, and
-    /// ids that start with the name [TOA_OUTBOX_TENANT]
+    /// Patterns for the databases or schemas to serve as tenants, such as `tenant_*`; one that
+    /// starts with `!` excludes [TOA_OUTBOX_TENANTS]
+    #[arg(long, value_name = "PATTERN", help_heading = CONNECTION, hide_short_help = true)]
+    tenants: Option<Vec<String>>,
+    /// With `tenants`, the tenant that a command applies to; otherwise the tenant that the database
+    /// belongs to [TOA_OUTBOX_TENANT]
     #[arg(long, value_name = "NAME", help_heading = CONNECTION, hide_short_help = true)]
     tenant: Option<String>,
     /// Maximum connections to a SQL database, 2 to 100; default 4 [TOA_OUTBOX_MAX_CONNECTIONS]
@@ -131,10 +135,11 @@ pub(super) fn uses(command: &str, option: &str) -> bool {
         ("run" | "console", "json") => false,
         ("run" | "config", _) => true,
         (_, "config" | "store" | "store_file" | "database" | "schema" | "json") => true,
+        (_, "tenant" | "tenants") => true,
         ("init" | "check", "retention") => true,
         ("status" | "check", _) if option.starts_with("amqp") => true,
         ("check", "listen") => true,
-        ("show" | "replay" | "console", "entity_fields" | "tenant") => true,
+        ("show" | "replay" | "console", "entity_fields") => true,
         ("console", "listen" | "max_connections") => true,
         ("console", _) => option.starts_with("console_") || option.starts_with("log_"),
         _ => false,

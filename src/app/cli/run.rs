@@ -81,6 +81,7 @@ pub(super) async fn run(options: &Options) -> CliResult {
 
     let result = async {
         config.require_sink()?;
+        config.require_all_tenants()?;
         // If the relay replaces the Toa framework as the publisher of a component, fail unless some
         // sink still sends its events to the services that consumed them from Toa.
         config.check_takeovers()?;
@@ -164,6 +165,8 @@ async fn connect(config: &Config, health: &Health) -> Result<Connections> {
         .any(|sink| sink.options.order.has_cursor());
     let purpose = if has_cursor {
         Purpose::OrderedRelay
+    } else if config.process.tenants.is_some() {
+        Purpose::TenantRelay
     } else {
         Purpose::General
     };

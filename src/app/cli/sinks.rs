@@ -20,6 +20,7 @@ use super::{
     signals::Signals,
     target::Target,
 };
+use crate::app::outboxes::Outboxes;
 
 /// Pause, resume, narrow or remove a sink, or forget its consumers.
 ///
@@ -139,7 +140,12 @@ async fn pause(name: &str, reason: &str, may_be_new: bool, options: &Options) ->
 }
 
 async fn resume(name: &str, circuit: &str, limits: &ActionLimits, options: &Options) -> CliResult {
-    let (_, outboxes) = Target::default().open(options).await?;
+    let config = options.load_config()?;
+    let outboxes = if config.process.tenants.is_some() {
+        Outboxes::find(&config.connect().await?, &config, &[]).await?
+    } else {
+        Target::default().open(options).await?.1
+    };
     let stop = CancellationToken::new();
     let mut signals = Signals::new();
     // The first signal asks the action to stop, and the second one abandons it.

@@ -1,5 +1,7 @@
 //! The `status` command.
 
+mod tenants;
+
 use std::{io, process::ExitCode};
 
 use clap::builder::styling::AnsiColor;
@@ -27,6 +29,7 @@ use toa_outbox_relay::{
         status::{InstanceStatus, OutboxBacklog, Status, instance_statuses},
     },
     health::{Report, SinkHealth, UnboundSink, probe::Probe, sink::LAG_AGE},
+    tenants::overview::Overview,
 };
 
 use super::{
@@ -69,6 +72,18 @@ impl BrokerNode {
 /// Health issues do not affect the exit code. An unreadable outbox does, but the rest is still
 /// printed.
 pub(super) async fn run(target: &Target, all: bool, options: &Options) -> CliResult {
+    let config = options.load_config()?;
+    if config.process.tenants.is_some() && !target.is_filtered() {
+        let database = config.connect().await?;
+        if let Some(directory) = config.directory(&database)? {
+            tenants::print(&Overview::load(&directory).await?, all, options)?;
+            // The remainder is about the outboxes of the home itself.
+            if database.outbox_names().await?.is_empty() {
+                return Ok(());
+            }
+        }
+    }
+
     let (config, mut outboxes) = target.open(options).await?;
     outboxes.find_undiscoverable().await?;
 

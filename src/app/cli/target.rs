@@ -1,7 +1,7 @@
 //! The `--outbox` option.
 
 use clap::Args;
-use toa_outbox_core::error::Result;
+use toa_outbox_core::error::{Error, Result};
 use toa_outbox_relay::registry::Registry;
 
 use super::options::Options;
@@ -27,6 +27,11 @@ impl Target {
         }
 
         let has_outbox = !outboxes.handles.is_empty() || !outboxes.skipped.is_empty();
+        if !has_outbox && config.directory(database)?.is_some() {
+            let remedy = "the events are in the tenants' databases; pass --tenant";
+            return Err(Error::setting("--tenant", "not set", "", remedy));
+        }
+
         let registry = Registry::new(database);
         if has_outbox || !registry.load_optional().await?.sink_names().is_empty() {
             return Ok((config, outboxes));

@@ -41,11 +41,11 @@ impl Config {
         Err(missing("TOA_OUTBOX_AMQP", remedy))
     }
 
-    /// Connects to the database, failing fast if no server responds. On MongoDB, the returned
-    /// handle uses the driver's longer timeout, so that it survives an election.
+    /// Connects to the database or the selected tenant, failing fast if no server responds. On
+    /// MongoDB, the returned handle uses the driver's longer timeout, so that it survives an election.
     pub(crate) async fn connect(&self) -> Result<DatabaseRef> {
         self.connect_fail_fast().await?.probe().await?;
-        self.connect_lazy().await
+        self.select_tenant(self.connect_lazy().await?).await
     }
 
     /// Returns a handle whose requests fail fast if no server responds.

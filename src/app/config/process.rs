@@ -3,12 +3,16 @@
 use std::net::{Ipv4Addr, SocketAddr};
 
 use secrecy::SecretString;
-use serde::{Deserialize, Deserializer};
+use serde::{Deserialize, Deserializer, de::Error as _};
 use toa_outbox_core::{
     error::Result,
     model::entity_fields::EntityFields,
-    routing::tenant::Tenant,
-    settings::{de::parse, layer::Layer, quotes::require_unquoted},
+    routing::tenant::{Tenant, TenantPatterns},
+    settings::{
+        de::{parse, words},
+        layer::Layer,
+        quotes::require_unquoted,
+    },
 };
 
 /// Minimum length of a console token, to resist guessing.
@@ -24,9 +28,12 @@ pub(crate) struct ProcessConfig {
     pub(crate) database: Option<String>,
     /// The SQL schema of the outboxes.
     pub(crate) schema: Option<String>,
-    /// The tenant that all events of the database belong to.
+    /// The tenant that the database belongs to. With `tenants`, the one that a command applies to.
     #[serde(deserialize_with = "tenant")]
     pub(crate) tenant: Option<Tenant>,
+    /// If set, the database is the home of those that match.
+    #[serde(deserialize_with = "tenant_patterns")]
+    pub(crate) tenants: Option<TenantPatterns>,
     /// Set by the commands that create a missing database file.
     #[serde(skip)]
     pub(crate) may_create: bool,
@@ -59,6 +66,7 @@ impl Default for ProcessConfig {
             database: None,
             schema: None,
             tenant: None,
+            tenants: None,
             may_create: false,
             listen: None,
             console_tokens: Vec::new(),
@@ -121,6 +129,13 @@ pub(super) fn entity_fields<'de, D: Deserializer<'de>, T: From<EntityFields>>(
 
 fn tenant<'de, D: Deserializer<'de>>(input: D) -> Result<Option<Tenant>, D::Error> {
     parse(input, Tenant::EXPECTED, |name| Tenant::parse(name.trim()))
+}
+
+fn tenant_patterns<'de, D: Deserializer<'de>>(
+    input: D,
+) -> Result<Option<TenantPatterns>, D::Error> {
+    let patterns = TenantPatterns::parse(words(input)?);
+    patterns.map(Some).map_err(D::Error::custom)
 }
 
 fn is_json<'de, D: Deserializer<'de>>(input: D) -> Result<bool, D::Error> {

@@ -17,7 +17,7 @@ SOURCES = {"facade": ROOT / "src", **{crate.name: crate / "src" for crate in (RO
 # not import each other in a cycle.
 LAYERS = {
     "core": ["sink store", "lease", "operations", "routing", "settings", "model", "telemetry", "util", "error"],
-    "relay": ["admin", "relay", "upkeep", "source", "pipeline", "health", "registry"],
+    "relay": ["admin", "tenants", "relay", "upkeep", "source", "pipeline", "health", "registry"],
 }
 MAX_FILES = 20
 

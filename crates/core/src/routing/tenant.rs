@@ -5,7 +5,8 @@
 
 use std::{borrow::Cow, fmt, sync::Arc};
 
-use crate::model::canonical::digest;
+use super::label::pattern;
+use crate::model::{canonical::digest, lane::LANES};
 
 /// The header that names a message's tenant. Only the relay sets it.
 pub const TENANT_HEADER: &str = "toa-tenant";
@@ -40,6 +41,12 @@ impl Tenant {
         &self.0
     }
 
+    /// Returns the lane of the home database whose owner serves this tenant. All releases must
+    /// agree on it, or two instances would serve the tenant during an upgrade.
+    pub fn lane(&self) -> u8 {
+        digest(self.0.as_bytes())[0] % LANES
+    }
+
     /// Returns `<tenant>/<id>`. An `id` that would make this too long is replaced by its SHA-256.
     pub fn qualify(&self, id: &str) -> String {
         let id: Cow<str> = if self.0.len() + 1 + id.len() > MAX_ID_BYTES {
@@ -62,6 +69,43 @@ impl fmt::Display for Tenant {
     }
 }
 
+/// Selects the databases that are tenants: those that match a pattern, and none with a leading `!`.
+#[derive(Clone, Debug)]
+pub struct TenantPatterns(Vec<String>);
+
+impl TenantPatterns {
+    /// The error says what was expected.
+    pub fn parse(patterns: Vec<String>) -> Result<Self, &'static str> {
+        let is_valid = |pattern: &String| {
+            let name = pattern.strip_prefix('!').unwrap_or(pattern);
+            Tenant::parse(&name.replace('*', "x")).is_some() && !name.contains(['?', '%', '['])
+        };
+        if !patterns.iter().all(is_valid) {
+            return Err("expected names whose only wildcard is `*`, such as \"tenant_*\"");
+        }
+        if patterns.iter().all(|pattern| pattern.starts_with('!')) {
+            return Err("expected a pattern without `!` too, such as \"tenant_*\"");
+        }
+        Ok(Self(patterns))
+    }
+
+    pub fn matches(&self, name: &str) -> bool {
+        let mut is_included = false;
+        for pattern in &self.0 {
+            match pattern.strip_prefix('!') {
+                Some(excluded) if pattern::matches(excluded, name) => return false,
+                Some(_) => {}
+                None => is_included |= pattern::matches(pattern, name),
+            }
+        }
+        is_included
+    }
+
+    pub fn as_slice(&self) -> &[String] {
+        &self.0
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -75,6 +119,25 @@ mod tests {
         }
         for name in ["", " a", "a/b", "a_*", "a,b", "a\n", "'a'", &"x".repeat(64)] {
             assert_eq!(Tenant::parse(name), None, "{name}");
+        }
+    }
+
+    #[test]
+    fn lane_never_changes() {
+        // `printf acme | sha256sum` starts with 0x82.
+        assert_eq!(Tenant::parse("acme").unwrap().lane(), 2);
+    }
+
+    #[test]
+    fn exclusion_wins_wherever_it_stands() {
+        let parse = |text: &str| TenantPatterns::parse(text.split(' ').map(Into::into).collect());
+        for text in ["tenant_* !tenant_test_*", "!tenant_test_* tenant_*"] {
+            let patterns = parse(text).unwrap();
+            assert!(patterns.matches("tenant_42"));
+            assert!(!patterns.matches("tenant_test_1") && !patterns.matches("app"));
+        }
+        for text in ["!a", "a_%", "a,b", "a_?", "a !"] {
+            assert!(parse(text).is_err(), "{text}");
         }
     }
 

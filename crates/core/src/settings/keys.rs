@@ -4,12 +4,13 @@ pub(super) const PREFIX: &str = "TOA_OUTBOX_";
 pub(super) const EVENTS_PREFIX: &str = "TOA_EVENTS_";
 
 /// Every top-level key. Includes the sidecar's, because a service may share its environment.
-pub const KEYS: [&str; 28] = [
+pub const KEYS: [&str; 29] = [
     "store",
     "store_file",
     "database",
     "schema",
     "tenant",
+    "tenants",
     "max_connections",
     "amqp",
     "amqp_file",

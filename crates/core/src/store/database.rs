@@ -10,6 +10,7 @@ use super::{
     copy_trigger::CopyTriggers,
     documents::Documents,
     feed::{InsertFeed, OutboxSet, change_stream::ChangeSource, ordered::CommitLog},
+    tenants::{Tenancy, TenantHost},
 };
 use crate::{
     error::{Error, Result},
@@ -38,6 +39,9 @@ pub trait Database: Documents + GroupStore {
     /// Sends no request. What depends on the topology, `is_sharded` and `new_rows`, is valid only
     /// after `check_relay`, `probe` or `check_server`.
     fn capabilities(&self) -> Capabilities<'_>;
+
+    /// Returns `None` unless this handle was [opened for a tenant](TenantHost::open_tenant).
+    fn tenancy(&self) -> Option<&Tenancy>;
 
     /// Returns the discovery rule. Sends at most one request in the lifetime of this handle.
     async fn naming(&self) -> Result<Naming>;
@@ -147,6 +151,8 @@ pub struct Capabilities<'a> {
     pub commit_log: Option<&'a dyn CommitLog>,
     /// `None` if the database has no triggers.
     pub copy_triggers: Option<&'a dyn CopyTriggers>,
+    /// `None` if the database cannot be the home of tenants.
+    pub tenants: Option<&'a dyn TenantHost>,
     pub wording: Wording,
 }
 
@@ -242,6 +248,8 @@ pub enum Purpose {
     FailFast,
     /// Like `General`, for a relay that has sinks with commit or audit order.
     OrderedRelay,
+    /// Like `General`, for a relay of tenants, some of which may be locked.
+    TenantRelay,
 }
 
 /// Never quotes the URL, which may contain a password.

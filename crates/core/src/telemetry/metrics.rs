@@ -257,6 +257,19 @@ pub fn set_failed_outboxes(outboxes: usize) {
     gauge!(FAILED_OUTBOXES).set(outboxes as f64);
 }
 
+/// Sets the number of this instance's tenants in one state.
+pub fn set_tenants(state: &'static str, tenants: usize) {
+    gauge!(TENANTS, "state" => state).set(tenants as f64);
+}
+
+pub fn set_failing_tenants(tenants: usize) {
+    gauge!(FAILING_TENANTS).set(tenants as f64);
+}
+
+pub fn set_sweep_age(age: Duration) {
+    gauge!(SWEEP_AGE).set(age);
+}
+
 pub fn set_issues(kind: String, severity: String, count: u32) {
     gauge!(ISSUES, &[("kind", kind), ("severity", severity)]).set(count);
 }

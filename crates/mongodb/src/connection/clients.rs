@@ -8,7 +8,12 @@ use mongodb::{
     options::{DatabaseOptions, ReadConcern, WriteConcern},
     results::CreateIndexResult,
 };
-use toa_outbox_core::{error::Result, store::documents::REGISTRY_COLLECTION, util::lock::lock};
+use toa_outbox_core::{
+    error::Result,
+    routing::tenant::Tenant,
+    store::{documents::REGISTRY_COLLECTION, tenants::Tenancy},
+    util::lock::lock,
+};
 use tokio::sync::OnceCell;
 
 use super::{
@@ -26,6 +31,8 @@ pub struct MongoDatabase {
     topology: Arc<OnceCell<Hello>>,
     /// Set once the TTL index of the statistics exists.
     pub(crate) stats_index: Arc<OnceCell<CreateIndexResult>>,
+    /// If set, `clients` are those of the home.
+    pub(crate) tenancy: Option<Tenancy>,
 }
 
 #[derive(Clone)]
@@ -54,6 +61,20 @@ impl MongoDatabase {
             is_borrowed: false,
             topology: Arc::default(),
             stats_index: Arc::default(),
+            tenancy: None,
+        }
+    }
+
+    /// Returns the database of `tenant`. It follows the credentials of this one, its home.
+    pub(crate) fn for_tenant(&self, tenant: &Tenant) -> Self {
+        Self {
+            name: tenant.as_str().into(),
+            stats_index: Arc::default(),
+            tenancy: Some(Tenancy {
+                tenant: tenant.clone(),
+                home: Arc::new(self.clone()),
+            }),
+            ..self.clone()
         }
     }
 
@@ -62,11 +83,20 @@ impl MongoDatabase {
     }
 
     pub(crate) fn database(&self) -> Database {
-        lock(&self.clients).requests.clone()
+        self.select(&lock(&self.clients).requests)
     }
 
     pub(crate) fn streams(&self) -> Database {
-        lock(&self.clients).streams.clone()
+        self.select(&lock(&self.clients).streams)
+    }
+
+    /// Returns this database on the client of `connected`.
+    fn select(&self, connected: &Database) -> Database {
+        if self.tenancy.is_some() {
+            with_own_options(&connected.client().database(&self.name))
+        } else {
+            connected.clone()
+        }
     }
 
     /// Returns the server's topology, which is read once.

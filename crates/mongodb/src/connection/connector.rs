@@ -18,6 +18,10 @@ use super::{clients::MongoDatabase, tls, url};
 /// Server selection timeout for the first request to MongoDB.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 
+/// The most connections of a relay of tenants, and how long it keeps one that it does not need.
+const TENANT_POOL_SIZE: u32 = 100;
+const TENANT_IDLE_TIME: Duration = Duration::from_secs(10);
+
 pub fn validate_url(url: &str) -> Result<(), ConnectError> {
     url::parse(url).map(drop).map_err(ConnectError::InvalidUrl)
 }
@@ -44,6 +48,12 @@ pub async fn connect(url: &str, options: &ConnectOptions) -> Result<MongoDatabas
         client_options
             .server_selection_timeout
             .get_or_insert(CONNECT_TIMEOUT);
+    }
+
+    // The requests to a locked tenant hold their connections, and must not take them all.
+    if options.purpose == Purpose::TenantRelay {
+        client_options.max_pool_size.get_or_insert(TENANT_POOL_SIZE);
+        client_options.max_idle_time.get_or_insert(TENANT_IDLE_TIME);
     }
 
     let _files = match &mut client_options.tls {

@@ -82,6 +82,13 @@ impl InsertStream {
         Self::open_with(db, db.database().watch(), pipeline).await
     }
 
+    /// Watches the inserts into the outboxes of all databases. An event has only its namespace.
+    pub(crate) async fn open_cluster(db: &MongoDatabase) -> Result<Self> {
+        let mut pipeline = inserts_into(&OutboxSet::All, doc! {});
+        pipeline.push(doc! { "$project": { "ns": 1 } });
+        Self::open_with(db, db.streams().client().watch(), pipeline).await
+    }
+
     /// Watches unpublished rows inserted into one outbox. Ends if the collection is dropped.
     pub(crate) async fn open_outbox(store: &MongoStore) -> Result<Self> {
         let filter = doc! { "fullDocument.published": false };
@@ -154,7 +161,7 @@ impl InsertStream {
     }
 
     /// See [`ChangeStream::next`].
-    pub(super) async fn next_event(&mut self) -> Result<Option<ChangeEvent>> {
+    pub(crate) async fn next_event(&mut self) -> Result<Option<ChangeEvent>> {
         if let Some(pacer) = &self.pacer {
             pacer.wait().await;
         }
@@ -222,9 +229,18 @@ impl InsertFeed for InsertStream {
 }
 
 /// `{ _id, ns: { coll }, clusterTime, fullDocument }`.
-pub(super) struct ChangeEvent(RawDocumentBuf);
+pub(crate) struct ChangeEvent(RawDocumentBuf);
 
 impl ChangeEvent {
+    /// Returns the names of the database and the collection.
+    pub(crate) fn namespace(&self) -> Option<(&str, &str)> {
+        let namespace = self.0.get_document("ns").ok()?;
+        Some((
+            namespace.get_str("db").ok()?,
+            namespace.get_str("coll").ok()?,
+        ))
+    }
+
     pub(crate) fn document(&self) -> Option<&RawDocument> {
         self.0.get_document("fullDocument").ok()
     }

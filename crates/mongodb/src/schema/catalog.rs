@@ -25,7 +25,7 @@ pub(crate) const LIST_OPERATION: &str = "listing collections (privilege listColl
 /// Documents sampled from each end of a collection, so that one malformed row cannot hide it.
 const SAMPLE_SIZE: i64 = 10;
 
-const SYSTEM_DATABASES: [&str; 3] = ["admin", "config", "local"];
+pub(crate) const SYSTEM_DATABASES: [&str; 3] = ["admin", "config", "local"];
 
 const MAX_DATABASES: usize = 100;
 

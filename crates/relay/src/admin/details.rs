@@ -29,7 +29,7 @@ use super::{
     lookup::find_row_id,
     preview::{Rendered, body_json, render, written_json},
 };
-use crate::registry::RegistrySnapshot;
+use crate::registry::{Registry, RegistrySnapshot};
 
 /// A row with its payload and all of its deliveries.
 #[derive(Debug)]
@@ -155,7 +155,7 @@ pub async fn row_details(operator: Operator<'_>, id: &str) -> Result<Vec<RowDeta
     let candidates = StoredId::candidates(&id);
     let database = operator.database;
     let registry = load_registry(database, operator.outboxes).await?;
-    let membership = MembershipSnapshot::load(database).await?;
+    let membership = Registry::new(database).load_membership().await?;
 
     let mut details = Vec::new();
     for outbox in operator.outboxes {

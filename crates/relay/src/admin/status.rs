@@ -44,7 +44,7 @@ use crate::{
         probe::{Probe, UnreadableProbe},
         sink::{MAX_COUNT, OutboxCounts},
     },
-    registry::RegistrySnapshot,
+    registry::{Registry, RegistrySnapshot},
 };
 
 /// The number of outboxes queried concurrently.
@@ -178,7 +178,7 @@ pub async fn load_status(
         database, outboxes, ..
     } = operator;
     let (membership, registry) = tokio::try_join!(
-        MembershipSnapshot::load(database),
+        async { Registry::new(database).load_membership().await },
         load_registry(database, outboxes)
     )?;
     let idle = find_idle(outboxes, max_count).await;

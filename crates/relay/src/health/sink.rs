@@ -620,7 +620,7 @@ fn skip_row(sink: &str) -> String {
 }
 
 /// Returns the issue for a problem that an instance or a cursor reports.
-pub(super) fn reported(
+pub(crate) fn reported(
     sink: &str,
     scope: &IssueScope,
     reason: &str,

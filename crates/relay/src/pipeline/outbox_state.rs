@@ -211,7 +211,11 @@ impl OutboxState {
     pub(crate) fn follow(&self, snapshot: &RegistrySnapshot) {
         let outbox = self.table();
         let served = snapshot.served(outbox, &self.routes);
-        let has_changed = self.ownership.serve(served);
+        // The driver is shared, so a pause of one tenant takes its lanes away instead.
+        let paused = self
+            .routes
+            .select(|route| snapshot.is_paused_for_tenant(&route.id.sink));
+        let has_changed = self.ownership.serve(served.difference(paused));
         if !has_changed {
             return;
         }

@@ -1,8 +1,8 @@
 //! The attached outboxes of a relay, and the state that they share.
 
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 
-use toa_outbox_core::util::lock::lock;
+use toa_outbox_core::{lease::tenants::TenantLanes, util::lock::lock};
 
 use super::{
     dispatcher::Dispatcher, outbox_state::OutboxState, pump_timer::PollRange,
@@ -15,12 +15,15 @@ pub(crate) struct Outboxes {
     inner: Arc<Mutex<Inner>>,
     workers: Arc<[Arc<Worker>]>,
     progress: Arc<StreamProgress>,
+    tenant_lanes: Arc<OnceLock<TenantLanes>>,
 }
 
 #[derive(Default)]
 struct Inner {
     /// For each outbox, the dispatcher of its sinks without a cursor.
     dispatchers: Vec<Arc<Dispatcher>>,
+    /// The lists of the tenants that are awake.
+    tenants: Vec<Weak<Mutex<Inner>>>,
     is_listening: bool,
     polling: Option<PollRange>,
 }
@@ -48,6 +51,35 @@ impl Outboxes {
             workers: workers.into(),
             ..Self::default()
         }
+    }
+
+    /// Returns an empty list for a tenant, which shares the workers of this one.
+    pub(crate) fn add_tenant(&self) -> Self {
+        let tenant = Self {
+            workers: self.workers.clone(),
+            ..Self::default()
+        };
+
+        let tenants = &mut lock(&self.inner).tenants;
+        tenants.retain(|tenant| tenant.strong_count() > 0);
+        tenants.push(Arc::downgrade(&tenant.inner));
+        tenant
+    }
+
+    /// Returns the dispatchers of all outboxes that use the workers, including those of tenants.
+    fn all_dispatchers(&self) -> Vec<Arc<Dispatcher>> {
+        let inner = lock(&self.inner);
+        let mut dispatchers = inner.dispatchers.clone();
+        for tenant in inner.tenants.iter().filter_map(Weak::upgrade) {
+            dispatchers.extend_from_slice(&lock(&tenant).dispatchers);
+        }
+        dispatchers
+    }
+
+    /// Like [`list`](Self::list), but includes the outboxes of tenants.
+    pub(crate) fn list_all(&self) -> Vec<Arc<OutboxState>> {
+        let dispatchers = self.all_dispatchers();
+        dispatchers.iter().map(|it| it.outbox().clone()).collect()
     }
 
     /// Adds the outbox of `dispatcher`, which must be the one for its sinks without a cursor.
@@ -86,6 +118,12 @@ impl Outboxes {
     /// Returns `true` if the lease of `sink` is valid in every outbox that needs it.
     pub(crate) fn has_lease(&self, sink: &str) -> bool {
         self.list().iter().all(|outbox| outbox.has_lease(sink))
+            && self.tenant_lanes.get().is_none_or(|it| it.has_lease(sink))
+    }
+
+    /// Makes [`has_lease`](Self::has_lease) cover the tenants. Only the first call counts.
+    pub(crate) fn set_tenant_lanes(&self, lanes: &TenantLanes) {
+        self.tenant_lanes.get_or_init(|| lanes.clone());
     }
 
     pub(crate) fn wake_pumps(&self) {
@@ -96,7 +134,7 @@ impl Outboxes {
 
     /// Makes the sources of every outbox read the rows again that they have read ahead.
     pub(crate) fn forget_reads(&self) {
-        for dispatcher in self.dispatchers() {
+        for dispatcher in self.all_dispatchers() {
             dispatcher.forget_reads();
         }
     }

@@ -145,6 +145,16 @@ impl PumpTimer {
 pub(crate) struct PollRange {
     pub(crate) min: Duration,
     pub(crate) max: Duration,
+    pub(crate) trigger: PollTrigger,
+}
+
+/// What makes the next fast poll come after the shortest delay.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum PollTrigger {
+    /// A poll that found rows, because more are likely to follow.
+    Rows,
+    /// Being told of a new row, until a poll has found one. It may not be committed or due yet.
+    Hints,
 }
 
 impl PollRange {
@@ -154,6 +164,7 @@ impl PollRange {
         Self {
             min: self.min.max(floor),
             max: self.max.max(floor),
+            ..self
         }
     }
 }

@@ -29,7 +29,7 @@ use toa_outbox_core::{
     routing::format::Renderer,
     settings::Settings,
     sink::{DynSink, options::SinkOptions},
-    store::sanitize_reason,
+    store::{sanitize_reason, tenants::Tenancy},
     telemetry::log::LogThrottle,
     util::{clock::sleep_until_opt, lock::lock},
 };
@@ -61,8 +61,10 @@ pub struct Worker {
     pub driver: Driver,
     pub(crate) limit: InFlightLimit,
     jobs: mpsc::UnboundedSender<Job>,
-    /// One per outbox if the sink has key order. They report its blocked keys.
+    /// One per outbox if the sink has key order. They share a budget of memory.
     sequencers: Mutex<Vec<Weak<Sequencer>>>,
+    /// Those whose blocked keys are issues of the sink. A tenant reports its own.
+    reporting: Mutex<Vec<Weak<Sequencer>>>,
     /// Why its ordered streams are blocked. Other processes learn that from the cursors.
     blockages: Mutex<Vec<Weak<Reason>>>,
     log_throttle: Mutex<LogThrottle>,
@@ -105,6 +107,7 @@ impl Workers {
             options,
             jobs,
             sequencers: Mutex::default(),
+            reporting: Mutex::default(),
             blockages: Mutex::default(),
             log_throttle: Mutex::default(),
         });
@@ -122,7 +125,12 @@ impl Workers {
 
 impl Worker {
     /// Creates the sequencer for `outbox`, if the sink has key order.
-    pub(crate) fn add_sequencer(&self, outbox: &str, interval: Duration) -> Option<Arc<Sequencer>> {
+    pub(crate) fn add_sequencer(
+        &self,
+        outbox: &str,
+        tenancy: Option<&Tenancy>,
+        interval: Duration,
+    ) -> Option<Arc<Sequencer>> {
         if self.options.order != Order::Key {
             return None;
         }
@@ -134,7 +142,12 @@ impl Worker {
         let max_run = if limits.keeps_order { max_in_flight } else { 1 };
         let sequencer = Arc::new(Sequencer::new(outbox, max_run, max_in_flight, interval));
 
+        if tenancy.is_none() {
+            lock(&self.reporting).push(Arc::downgrade(&sequencer));
+        }
+
         let mut sequencers = lock(&self.sequencers);
+        sequencers.retain(|other| other.strong_count() > 0);
         sequencers.push(Arc::downgrade(&sequencer));
         for other in sequencers.iter().filter_map(Weak::upgrade) {
             other.share_budget(sequencers.len());
@@ -143,7 +156,7 @@ impl Worker {
     }
 
     pub(crate) fn health_issues(&self) -> Vec<(IssueScope, Reason)> {
-        let sequencers = lock(&self.sequencers).clone();
+        let sequencers = lock(&self.reporting).clone();
         let key_issues = sequencers
             .iter()
             .filter_map(Weak::upgrade)

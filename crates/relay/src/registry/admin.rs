@@ -72,20 +72,22 @@ impl Registry {
     pub(crate) async fn request_retry(&self, sink: &str) -> Result<()> {
         let operation = "requesting a retry";
         let id = SinkControls::id(sink);
-        self.upsert(operation, &id, |controls: &mut SinkControls, now| {
-            controls.retry_at = Some(now);
-        })
-        .await
+        self.for_drivers()
+            .upsert(operation, &id, |controls: &mut SinkControls, now| {
+                controls.retry_at = Some(now);
+            })
+            .await
     }
 
     /// Makes every instance that reads the registry within `duration` treat the sink as paused.
     pub(crate) async fn hold(&self, sink: &str, duration: Duration) -> Result<()> {
         let id = SinkControls::id(sink);
-        self.upsert("holding a sink", &id, |controls: &mut SinkControls, now| {
-            let until = now.saturating_add_duration(duration);
-            controls.held_until = controls.held_until.max(Some(until));
-        })
-        .await
+        self.for_drivers()
+            .upsert("holding a sink", &id, |controls: &mut SinkControls, now| {
+                let until = now.saturating_add_duration(duration);
+                controls.held_until = controls.held_until.max(Some(until));
+            })
+            .await
     }
 
     /// Deletes the sink's pause if its id is `circuit`, and returns `true` if it did.

@@ -28,13 +28,23 @@ pub struct RegistryCache {
 impl RegistryCache {
     pub(crate) async fn open(registry: Registry) -> Result<Arc<Self>> {
         let snapshot = registry.load().await?;
-        Ok(Arc::new(Self {
+        Ok(Self::new(registry, snapshot))
+    }
+
+    /// Like [`open`](Self::open), but starts from [`Registry::load_optional`].
+    pub(crate) async fn open_optional(registry: Registry) -> Result<Arc<Self>> {
+        let snapshot = registry.load_optional().await?;
+        Ok(Self::new(registry, snapshot))
+    }
+
+    fn new(registry: Registry, snapshot: RegistrySnapshot) -> Arc<Self> {
+        Arc::new(Self {
             registry,
             snapshot: watch::Sender::new(Arc::new(snapshot)),
             load_lock: Mutex::default(),
             #[cfg(test)]
             stale: std::sync::Mutex::default(),
-        }))
+        })
     }
 
     pub fn snapshot(&self) -> Arc<RegistrySnapshot> {
@@ -111,7 +121,9 @@ impl RegistryCache {
         let registry = &self.registry;
         let previous = self.snapshot();
         let mut snapshot = registry.load().await?;
-        while registry.restore(&previous, &snapshot).await? {
+        // A tenant has its sinks from the home. If its own documents are gone, it is being erased.
+        let may_restore = registry.database().tenancy().is_none();
+        while may_restore && registry.restore(&previous, &snapshot).await? {
             snapshot = registry.load().await?;
         }
 

@@ -133,11 +133,12 @@ impl Registry {
         partitions: &BTreeSet<String>,
     ) -> Result<()> {
         let operation = "forgetting a sink's consumers";
-        self.upsert(operation, &id(sink), |history: &mut ConsumerHistory, _| {
-            history.consumed.retain(|name| !partitions.contains(name));
-            history.forgotten.extend(partitions.iter().cloned());
-        })
-        .await
+        self.for_drivers()
+            .upsert(operation, &id(sink), |history: &mut ConsumerHistory, _| {
+                history.consumed.retain(|name| !partitions.contains(name));
+                history.forgotten.extend(partitions.iter().cloned());
+            })
+            .await
     }
 }
 

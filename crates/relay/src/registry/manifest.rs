@@ -184,7 +184,8 @@ impl RegistrySnapshot {
                 .name()
                 .cloned()
                 .or_else(|| self.derived_name(table));
-            names.current.extend(name.map(|name| (table.clone(), name)));
+            let name = name.map(|name| (table.clone(), self.published_name(&name)));
+            names.current.extend(name);
         }
         names.current.extend(known);
         names
@@ -218,9 +219,10 @@ impl RegistrySnapshot {
     /// Fails if renaming `outbox` to `name` would drop a route of a discovering sink, because its
     /// selectors match the current name but not the new one.
     fn check_rename(&self, outbox: &str, name: &str) -> Result<()> {
-        let (Some(former), Some(renamed)) =
-            (self.component(outbox), Component::discovered(name, outbox))
-        else {
+        let (Some(former), Some(renamed)) = (
+            self.component(outbox),
+            Component::discovered(&self.published_name(name), outbox),
+        ) else {
             // The table is not named like an outbox, so no sink can discover it.
             return Ok(());
         };
@@ -259,7 +261,8 @@ impl RegistrySnapshot {
     /// one. Returns `None` if it is not named like an outbox.
     pub fn component(&self, outbox: &str) -> Option<Component> {
         let derived = self.derived_name(outbox)?;
-        Component::discovered(self.stored_name(outbox).unwrap_or(&derived), outbox)
+        let name = self.published_name(self.stored_name(outbox).unwrap_or(&derived));
+        Component::discovered(&name, outbox)
     }
 
     /// Returns `true` if `outbox` is missing from the `listed` outbox names, although it would
@@ -317,7 +320,7 @@ impl Registry {
     pub async fn load_optional(&self) -> Result<RegistrySnapshot> {
         match self.load().await {
             Err(error) if error.is_unauthorized() || error.is_missing_table() => {
-                self.empty_snapshot().await
+                self.add_home(self.empty_snapshot().await?).await
             }
             result => result,
         }
@@ -330,14 +333,22 @@ impl Registry {
         outbox: &str,
         snapshot: &RegistrySnapshot,
     ) -> Result<Option<Component>> {
-        if snapshot.stored_name(outbox).is_none()
+        let name = self.own_name(outbox, snapshot).await?;
+        Ok(name.and_then(|name| Component::discovered(&snapshot.published_name(&name), outbox)))
+    }
+
+    /// Returns the name that discovery gives `outbox` within its own database.
+    async fn own_name(&self, outbox: &str, snapshot: &RegistrySnapshot) -> Result<Option<String>> {
+        let stored = snapshot.stored_name(outbox);
+        let derived = snapshot.derived_name(outbox);
+        if stored.is_none()
             && let Some(name) = toa_component(outbox)
-            && snapshot.derived_name(outbox).as_ref() != Some(&name)
+            && derived.as_ref() != Some(&name)
             && self.database.is_toa_outbox(outbox).await?
         {
-            return Ok(Component::discovered(&name, outbox));
+            return Ok(Some(name));
         }
-        Ok(snapshot.component(outbox))
+        Ok(derived.map(|derived| stored.cloned().unwrap_or(derived)))
     }
 
     /// Points a declared `component` at its outbox, unless it names one itself.
@@ -513,16 +524,16 @@ impl Registry {
             Some(manifest) if manifest.is_settled() => None,
             _ => Some(store.finished_rows().await?),
         };
-        let discovered = match author {
+        let derived_name = match author {
             Author::Init { name: None, .. } | Author::Discovery => {
-                self.component(outbox, snapshot).await?
+                self.own_name(outbox, snapshot).await?
             }
             Author::Init { name: Some(_), .. } | Author::Declaration(_) => None,
         };
         let update = Update {
             author,
             retention,
-            derived_name: discovered.map(|component| component.id()),
+            derived_name,
             namespace: snapshot.namespaces()[0].to_owned(),
             database: snapshot.home(outbox).to_owned(),
             finished_rows,

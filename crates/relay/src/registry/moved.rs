@@ -14,7 +14,10 @@ use toa_outbox_core::{
     store::{KnownSchema, SampledContents, StoreOptions, StoreRef, StoredId, inherited::CopyTime},
 };
 
-use super::{Registry, RegistrySnapshot, cursors::Start, outbox_id, records::OutboxRecord};
+use super::{
+    Registry, RegistrySnapshot, cursors::Start, outbox_id, records::OutboxRecord,
+    renamed::has_unfinished_rows,
+};
 
 const OPERATION: &str = "recording the database of an outbox";
 
@@ -64,7 +67,7 @@ impl RegistrySnapshot {
     }
 
     /// Ignores case, as some servers and file systems do.
-    fn is_here(&self, database: &str) -> bool {
+    pub(super) fn is_here(&self, database: &str) -> bool {
         database.eq_ignore_ascii_case(&self.identity)
     }
 
@@ -94,6 +97,11 @@ impl RegistrySnapshot {
         }
     }
 
+    /// Returns `true` if any recorded outbox has moved.
+    pub(crate) fn has_moved(&self) -> bool {
+        self.outboxes.keys().any(|it| self.moved(it).is_some())
+    }
+
     /// Fails if `outbox` has moved.
     pub(crate) fn check_unmoved(&self, outbox: &str) -> Result<()> {
         self.moved(outbox).map_or(Ok(()), |moved| {
@@ -103,9 +111,14 @@ impl RegistrySnapshot {
     }
 
     /// Fails if a relay must not send the rows of `outbox` under the name `component`: the outbox
-    /// has moved, or it is a copy and the relay still has the name of its original.
+    /// has moved or has another home, or it is a copy and the relay still has the name of its original.
     pub(crate) fn check_origin(&self, outbox: &str, component: &str) -> Result<()> {
         self.check_unmoved(outbox)?;
+        self.check_home()?;
+        // All tenants have the same names.
+        if self.inheritance.is_some() {
+            return Ok(());
+        }
 
         let original = self
             .manifest(outbox)
@@ -188,6 +201,24 @@ impl Registry {
         .await
     }
 
+    /// Makes a tenant of a copy in which all rows are finished, so that none can be sent twice or
+    /// for the wrong tenant. Leaves any other database as it is.
+    pub(crate) async fn accept_finished_copy(&self, snapshot: &RegistrySnapshot) -> Result<()> {
+        let outboxes = self.find_moved(snapshot).await?;
+        for outbox in &outboxes {
+            if self.is_filled(outbox).await? && has_unfinished_rows(&outbox.store).await? {
+                return Ok(());
+            }
+        }
+
+        // The finished rows stay, because a new one could be among those that it deletes.
+        for outbox in &outboxes {
+            self.rename_copy(outbox, snapshot).await?;
+            self.accept(outbox).await?;
+        }
+        Ok(())
+    }
+
     /// Returns rows of `outbox` that a copy may or may not have inherited.
     pub async fn find_undated(
         &self,
@@ -257,9 +288,15 @@ impl Registry {
         let id = outbox_id(outbox.store.outbox());
         self.update(OPERATION, &id, |record: &mut OutboxRecord, _| {
             let manifest = &mut record.manifest;
-            manifest.namespace = Some(namespace.clone());
+            let former = manifest.namespace.replace(namespace.clone());
 
+            // The writers of all tenants may declare one name, which they must be able to keep.
             let original = manifest.name()?.clone();
+            let is_derived = original.split('.').next() == former.as_deref();
+            if snapshot.inheritance.is_some() && !is_derived {
+                return Some(original);
+            }
+
             let name = snapshot.name_in_copy(&original, namespace);
             if name != original {
                 manifest.rename(&name);

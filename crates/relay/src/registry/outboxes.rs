@@ -94,7 +94,8 @@ impl Registry {
         self.update(operation, &id, |outbox: &mut OutboxRecord, now| {
             outbox.replaying_until = now.timestamp_millis() + millis(duration);
         })
-        .await
+        .await?;
+        self.request_wake().await
     }
 
     /// Returns an embedded outbox to discovery. Returns `false` if it was not embedded.

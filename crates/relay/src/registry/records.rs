@@ -15,6 +15,7 @@ mod outbox;
 mod registration;
 mod report;
 mod streak;
+mod tenants;
 #[cfg(test)]
 mod tests;
 
@@ -32,6 +33,7 @@ pub use registration::RegistrationId;
 pub(super) use registration::{StoredRoute, StoredSink, Tombstone};
 pub(super) use report::{Health, HealthReport, StoredIssue};
 pub(super) use streak::StreakRecord;
+pub(super) use tenants::{HomeLink, StoredTenantIssue, TenantReport, WakeRequest};
 
 /// A kind of registry document. It must decode from a document that has only its `_id`.
 pub(super) trait Record: Clone + Serialize + DeserializeOwned {

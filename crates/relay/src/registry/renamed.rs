@@ -7,7 +7,7 @@ use std::fmt;
 
 use toa_outbox_core::{
     error::Result,
-    store::{DatabaseRef, StoreOptions, backlog::RowFilter},
+    store::{DatabaseRef, StoreOptions, StoreRef, backlog::RowFilter},
     telemetry::command::CliCommand,
 };
 
@@ -53,19 +53,22 @@ impl RenamedOutbox {
 
     /// Returns `false` if the outbox is known to have only finished rows.
     pub async fn has_unfinished_rows(&self, database: &DatabaseRef) -> bool {
-        use RowFilter::{Dead, New, Partial, Scheduled};
         if database.check_name(&self.outbox).is_err() {
             return true;
         }
         let store = database.store(&self.outbox, StoreOptions::default());
-        for kind in [New, Partial, Dead, Scheduled] {
-            let stats = store.stats(kind, 1).await;
-            if !stats.is_ok_and(|stats| stats.rows == 0) {
-                return true;
-            }
-        }
-        store.has_waiting_rows().await.unwrap_or(true)
+        has_unfinished_rows(&store).await.unwrap_or(true)
     }
+}
+
+pub(super) async fn has_unfinished_rows(store: &StoreRef) -> Result<bool> {
+    use RowFilter::{Dead, New, Partial, Scheduled};
+    for kind in [New, Partial, Dead, Scheduled] {
+        if store.stats(kind, 1).await?.rows > 0 {
+            return Ok(true);
+        }
+    }
+    store.has_waiting_rows().await
 }
 
 /// Formats the cause and the remedy.

@@ -39,7 +39,11 @@ use super::{
     ConsumerHistory, RegistrationRequest, ReportedIssue,
     consumers::EMPTY_HISTORY,
     millis,
-    records::{OutboxRecord, RegistrationId, StoredRoute, StoredSink, duration},
+    records::{
+        HomeLink, OutboxRecord, RegistrationId, StoredRoute, StoredSink, TenantReport, WakeRequest,
+        duration,
+    },
+    tenants::Inheritance,
 };
 
 /// How long a registry snapshot may be used to complete rows, by the server's clock.
@@ -166,6 +170,13 @@ pub struct RegistrySnapshot {
     /// The sink and the instance of each current health report, with the selector of an instance
     /// that discovers.
     pub(super) reports: BTreeMap<(String, String), Option<RouteId>>,
+    /// Set in the snapshot of a tenant.
+    pub(super) inheritance: Option<Inheritance>,
+    pub(super) home_link: Option<HomeLink>,
+    /// In a home, by tenant.
+    pub(super) wake_requests: BTreeMap<String, WakeRequest>,
+    /// In a home, by instance.
+    pub(super) tenant_reports: BTreeMap<String, TenantReport>,
     /// The server's time at the read, in Unix milliseconds.
     pub(crate) read_at: i64,
     /// The local time at which the read began.

@@ -17,22 +17,28 @@ pub mod check;
 pub mod discovery;
 pub mod registration;
 
-use std::sync::{Arc, Mutex};
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
 use toa_outbox_core::{
     error::{Error, Result},
     routing::{component::Component, routes::Routes},
     settings::Settings,
-    store::{DatabaseRef, RelayGuard, RelayRole, StoreRef, open_store},
+    store::{
+        DatabaseRef, RelayGuard, RelayRole, StoreOptions, StoreRef, open_store, tenants::Tenancy,
+    },
     util::lock::lock,
 };
 
 use crate::{
-    pipeline::worker::{Worker, Workers},
+    pipeline::worker::Worker,
     registry::{
         Author, RegistrationRequest, Registry, RegistrySnapshot,
         cache::{RegistryCache, omit_window},
         cursors::{Start, Watermarks},
+        snapshot::REGISTRY_MAX_AGE,
     },
 };
 use registration::{Activation, starting_now};
@@ -48,7 +54,9 @@ pub async fn claim(
 ) -> Result<(RelayGuard, Arc<RegistryCache>)> {
     check::require(database.check_relay(settings, role).await)?;
     let guard = database.claim(settings).await?;
-    Ok((guard, RegistryCache::open(Registry::new(database)).await?))
+    let cache = RegistryCache::open(Registry::new(database)).await?;
+    cache.snapshot().check_home()?;
+    Ok((guard, cache))
 }
 
 /// An outbox whose routes have passed their checks.
@@ -77,6 +85,8 @@ pub struct Attacher {
     workers: Vec<Arc<Worker>>,
     /// Set by discovery, if it has an ordered sink and the database needs them.
     watermarks: Option<Watermarks>,
+    /// Whether tenants inherit the registrations.
+    pub is_home: bool,
 }
 
 impl Attacher {
@@ -85,15 +95,16 @@ impl Attacher {
         settings: &Settings,
         role: RelayRole,
         cache: Arc<RegistryCache>,
-        workers: &Workers,
+        workers: &[Arc<Worker>],
     ) -> Self {
         Self {
             settings: settings.clone(),
             role,
             cache,
             requests: Arc::default(),
-            workers: workers.workers.clone(),
+            workers: workers.to_vec(),
             watermarks: None,
+            is_home: false,
         }
     }
 
@@ -132,7 +143,17 @@ impl Attacher {
         component: &Component,
         routes: Routes,
     ) -> Result<Option<PlannedOutbox>> {
-        let outbox = self.plan(component, open_store(self.database(), component), routes)?;
+        let mut store = open_store(self.database(), component);
+        // All tenants have an outbox of this name, so logs and issues must say whose it is.
+        if let Some(Tenancy { tenant, .. }) = self.database().tenancy() {
+            let options = StoreOptions {
+                name: Some(format!("{tenant}/{}", component.id())),
+                ..store.options().clone()
+            };
+            store = self.database().store(store.outbox(), options);
+        }
+
+        let outbox = self.plan(component, store, routes)?;
         if outbox.routes.list.is_empty() {
             tracing::warn!(
                 outbox = component.id(),
@@ -308,7 +329,8 @@ impl Attacher {
 
         let manifest = registry.attach(store, snapshot, author, settings).await?;
         // The routes were planned for the name that discovery saw, so they would now be wrong.
-        if is_discovered && manifest.name() != Some(&id) {
+        let name = manifest.name().map(|name| snapshot.published_name(name));
+        if is_discovered && name != Some(id) {
             let problem = "it was renamed while it was being attached";
             return Err(Error::unsupported(self.database().name(), problem));
         }
@@ -322,7 +344,18 @@ impl Attacher {
         outboxes: &[StoreRef],
         starting: &[String],
     ) -> Result<Activation> {
-        let activation = registration::register(&self.cache, &requests, outboxes, starting).await?;
+        // The relay of a tenant completes rows by a snapshot of the home until that expires. Only
+        // an instance that has registered a sink before can have one.
+        let has_peers = !self.cache.snapshot().sink_names().is_empty();
+        let notice = if self.is_home && has_peers {
+            REGISTRY_MAX_AGE
+        } else {
+            Duration::ZERO
+        };
+
+        let cache = &self.cache;
+        let activation =
+            registration::register(cache, &requests, outboxes, starting, notice).await?;
         lock(&self.requests).extend(requests);
         Ok(activation)
     }

@@ -36,7 +36,16 @@ pub struct ShutdownReport {
     pub unwritten: usize,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Extent {
+    /// The whole relay, with its workers and its membership.
+    Relay,
+    /// The outboxes of one tenant. The workers go on for the others.
+    Tenant,
+}
+
 pub(super) struct Supervisor {
+    pub(super) extent: Extent,
     /// Tasks that read and send rows. They drain and exit after `stop`.
     pub(super) delivery_tasks: JoinSet<()>,
     /// Tasks that record outcomes. They exit after `drained`.
@@ -77,11 +86,17 @@ impl Supervisor {
         let report = self.count_unfinished();
         if !is_drained {
             // Abort the sends, so that none goes out after shutdown has returned.
-            for worker in self.outboxes.workers().iter() {
-                worker.driver.abort();
+            if self.extent == Extent::Relay {
+                for worker in self.outboxes.workers().iter() {
+                    worker.driver.abort();
+                }
             }
             self.delivery_tasks.shutdown().await;
             self.completion_tasks.shutdown().await;
+        }
+
+        if self.extent == Extent::Tenant {
+            return report;
         }
 
         self.leave_group(deadline).await;
@@ -96,7 +111,7 @@ impl Supervisor {
 
     fn count_unfinished(&self) -> ShutdownReport {
         let mut report = ShutdownReport::default();
-        for outbox in self.outboxes.list() {
+        for outbox in self.outboxes.list_all() {
             let counts = outbox.in_flight().counts();
             report.in_flight += counts.sending;
             report.unwritten += counts.unwritten;
@@ -182,6 +197,7 @@ mod tests {
         delivery_tasks.spawn(async { panic!("injected panic") });
 
         let supervisor = Supervisor {
+            extent: Extent::Relay,
             delivery_tasks,
             completion_tasks: JoinSet::new(),
             task_rx,

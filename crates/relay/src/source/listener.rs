@@ -33,7 +33,10 @@ use tokio::{
 };
 
 use crate::pipeline::{
-    dispatcher::Dispatcher, in_flight::Source, outboxes::Outboxes, pump_timer::PollRange,
+    dispatcher::Dispatcher,
+    in_flight::Source,
+    outboxes::Outboxes,
+    pump_timer::{PollRange, PollTrigger},
     stream_progress::LAG_THRESHOLD,
 };
 
@@ -95,6 +98,7 @@ impl ChangeListener {
                 self.outboxes.set_polling(Some(PollRange {
                     min: POLL_INTERVAL,
                     max: POLL_INTERVAL,
+                    trigger: PollTrigger::Rows,
                 }));
                 self.operation.fail(&refusal, "; polling instead");
                 tokio::time::sleep(REFUSED_INTERVAL).await;

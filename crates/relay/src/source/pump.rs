@@ -38,7 +38,7 @@ use crate::pipeline::{
     dispatcher::{Candidate, Dispatcher},
     in_flight::{ReadGuard, Source},
     outbox_state::OutboxState,
-    pump_timer::{Activity, PollRange, TimerSignals},
+    pump_timer::{Activity, PollRange, PollTrigger, TimerSignals},
     worker::{SinkHandle, names_of, routes_to},
 };
 
@@ -240,7 +240,8 @@ impl Schedule {
             let fast_poll_due = async {
                 sleep_until_opt(range.map(|range| next_tick(self.polled_at, range.min))).await;
                 let nudged = self.outbox.timer().wait_new_rows();
-                let _ = timeout_at(next_tick(self.polled_at, self.delay), nudged).await;
+                let wait = timeout_at(next_tick(self.polled_at, self.delay), nudged);
+                wait.await.is_ok()
             };
 
             return tokio::select! {
@@ -257,7 +258,12 @@ impl Schedule {
                 () = self.lanes.changed() => PollKind::Full,
                 () = any_available(&mut self.availability) => PollKind::Full,
                 () = sleep_until_opt(self.wake_at) => PollKind::Full,
-                () = fast_poll_due => PollKind::Fast,
+                is_nudged = fast_poll_due => {
+                    if is_nudged && self.follows_hints() {
+                        self.delay = Duration::ZERO;
+                    }
+                    PollKind::Fast
+                }
                 // An input of the deadlines has changed, so compute them again.
                 _ = self.activity.changed() => continue,
                 _ = self.scheduled.changed() => continue,
@@ -289,10 +295,17 @@ impl Schedule {
     fn finish(&mut self, rows: Option<u64>) {
         self.has_failed = rows.is_none();
         self.delay = if rows == Some(0) {
-            self.delay * 2
+            self.delay.saturating_mul(2)
+        } else if self.follows_hints() {
+            Duration::MAX
         } else {
             Duration::ZERO
         };
+    }
+
+    fn follows_hints(&self) -> bool {
+        let range = *self.polling.borrow();
+        range.is_some_and(|range| range.trigger == PollTrigger::Hints)
     }
 }
 

@@ -53,6 +53,8 @@ const MAX_BACKOFF_STEPS: usize = 10;
 pub(crate) struct RegistryMaintainer {
     cache: Arc<RegistryCache>,
     outboxes: Outboxes,
+    /// The workers whose drivers follow this registry. They do not follow that of a tenant.
+    followers: Arc<[Arc<Worker>]>,
     settings: Settings,
     requests: Arc<Mutex<Vec<RegistrationRequest>>>,
     /// After a failure to store a pause: the number of failures, and when to try again.
@@ -87,6 +89,10 @@ impl RegistryMaintainer {
             held: BTreeSet::new(),
             cache: cache.clone(),
             outboxes: outboxes.clone(),
+            followers: match cache.registry.database().tenancy() {
+                Some(_) => Arc::default(),
+                None => outboxes.workers().clone(),
+            },
             settings: settings.clone(),
             operations: operations.clone(),
             progress: operations.add("maintaining the registry".into()),
@@ -149,7 +155,7 @@ impl RegistryMaintainer {
     /// Waits until `not_before`, and then until a sink has found a new consumer.
     async fn consumer_found(&self, not_before: Instant) {
         sleep_until(not_before).await;
-        let workers = self.outboxes.workers().iter();
+        let workers = self.followers.iter();
         first_of(
             workers
                 .map(|worker| worker.driver.consumer_found())
@@ -160,7 +166,7 @@ impl RegistryMaintainer {
 
     /// Waits until a sink has requested a pause, and the backoff of a failed write has ended.
     async fn pause_due(&self) {
-        let workers = self.outboxes.workers().iter();
+        let workers = self.followers.iter();
         first_of(
             workers
                 .map(|worker| worker.driver.pause_requested())
@@ -180,7 +186,7 @@ impl RegistryMaintainer {
             self.outboxes.forget_reads();
         }
         self.held.clone_from(&snapshot.held);
-        update_drivers(self.outboxes.workers(), &snapshot);
+        update_drivers(&self.followers, &snapshot);
 
         let outboxes = self.outboxes.list();
         let origins = outboxes
@@ -195,6 +201,7 @@ impl RegistryMaintainer {
         }
 
         self.store_consumers().await;
+        self.cache.registry.apply_removals(&snapshot).await?;
         self.clean_up_outboxes(&snapshot).await;
         self.cache.registry.record_homes(&snapshot).await
     }
@@ -256,7 +263,7 @@ impl RegistryMaintainer {
     }
 
     async fn try_store_consumers(&self) -> Result<()> {
-        for worker in self.outboxes.workers().iter() {
+        for worker in self.followers.iter() {
             let unstored = worker.driver.unstored_consumers();
             if unstored != ConsumerHistory::default() {
                 self.cache
@@ -282,7 +289,7 @@ impl RegistryMaintainer {
     }
 
     async fn try_store_pauses(&self) -> Result<()> {
-        for worker in self.outboxes.workers().iter() {
+        for worker in self.followers.iter() {
             if let Some(request) = worker.driver.requested_pause() {
                 // Start the pause now, so that it postdates the failures that caused it.
                 let mut pause = request;

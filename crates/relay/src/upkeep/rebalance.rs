@@ -114,7 +114,7 @@ impl Rebalance {
 
         let rows: usize = self
             .outboxes
-            .list()
+            .list_all()
             .into_iter()
             .map(|outbox| {
                 let routes = outbox.routes().for_sink(sink);
@@ -142,7 +142,7 @@ impl Rebalance {
 
     /// Waits until `count` has been zero for `sink` in every outbox.
     async fn wait_none(&self, sink: &str, count: impl Fn(RouteCounts) -> usize) {
-        for outbox in self.outboxes.list() {
+        for outbox in self.outboxes.list_all() {
             let in_flight = outbox.in_flight();
             let routes = outbox.routes().for_sink(sink);
             in_flight

@@ -2,7 +2,11 @@
 
 use std::sync::Arc;
 
-use toa_outbox_core::error::{Error, Result};
+use toa_outbox_core::{
+    error::{Error, Result},
+    routing::tenant::Tenant,
+    store::tenants::Tenancy,
+};
 use tokio::{sync::Mutex, time::Instant};
 
 use super::{
@@ -27,6 +31,7 @@ pub struct SqlHandle {
     pub(crate) renewals: Arc<RenewalLog>,
     /// When the next write to many rows of a SQLite file may start.
     pub(crate) next_batch_at: Arc<Mutex<Instant>>,
+    pub(crate) tenancy: Option<Tenancy>,
 }
 
 impl SqlHandle {
@@ -51,7 +56,20 @@ impl SqlHandle {
             priority: Priority::Normal,
             renewals: Arc::default(),
             next_batch_at: Arc::new(Mutex::new(Instant::now())),
+            tenancy: None,
         })
+    }
+
+    /// Returns a handle to the schema of `tenant`, whose home this one is.
+    pub(crate) fn for_tenant(&self, tenant: &Tenant) -> Self {
+        Self {
+            schema: Some(tenant.to_string()),
+            tenancy: Some(Tenancy {
+                tenant: tenant.clone(),
+                home: Arc::new(self.clone()),
+            }),
+            ..self.clone()
+        }
     }
 
     /// Returns a handle for requests that must not queue behind polls and updates.

@@ -14,6 +14,7 @@ use std::{
 
 use toa_outbox_core::{
     error::BoxError,
+    routing::tenant::Tenant,
     util::{lock::lock, task::spawn},
 };
 use tokio::{
@@ -45,11 +46,21 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(8);
 /// Bounds the time until a change in DNS or in a load balancer takes effect.
 const MAX_AGE: Duration = Duration::from_mins(5);
 
+/// The most connections of one tenant: enough to read rows, record results and maintain both.
+const TENANT_SHARE: u32 = 3;
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Priority {
     Normal,
     /// May use the reserved permit. The request must be short, and must not wait for another.
     High,
+}
+
+/// What a request counts towards, so that one lock in the database cannot hold all connections.
+#[derive(Clone, PartialEq, Eq, Hash)]
+pub(super) enum Share {
+    Table(String),
+    Tenant(Tenant),
 }
 
 pub(crate) struct Pool {
@@ -71,8 +82,8 @@ pub(super) struct Poll {
 
 struct State {
     max_connections: u32,
-    /// The share of each table that has a request.
-    shares: HashMap<String, Weak<Semaphore>>,
+    /// The semaphore of each share that has a request.
+    shares: HashMap<Share, Weak<Semaphore>>,
     /// The most recently used connection is last, so that a surplus stays idle and is closed.
     idle: Vec<Pooled>,
     waiters: VecDeque<oneshot::Sender<Pooled>>,
@@ -140,14 +151,14 @@ impl Pool {
 
     /// Waits up to [`REQUEST_TIMEOUT`] for a connection. Cancel safe.
     ///
-    /// A high `priority` may use the reserved permit. `table` is whose share the request counts to.
+    /// A high `priority` may use the reserved permit.
     pub(super) async fn checkout(
         self: &Arc<Self>,
         priority: Priority,
-        table: String,
+        share: Share,
     ) -> Result<Checkout, BoxError> {
         let started = Instant::now();
-        let Ok(Ok(permits)) = timeout(REQUEST_TIMEOUT, self.acquire(priority, table)).await else {
+        let Ok(Ok(permits)) = timeout(REQUEST_TIMEOUT, self.acquire(priority, share)).await else {
             return Err(ConnectionError::Busy.into());
         };
 
@@ -186,11 +197,16 @@ impl Pool {
         })
     }
 
-    async fn acquire(&self, priority: Priority, table: String) -> Result<Permits, AcquireError> {
+    async fn acquire(&self, priority: Priority, share: Share) -> Result<Permits, AcquireError> {
         let shared = self.shared.clone().acquire_owned();
         if priority == Priority::Normal {
-            let share = self.share(table).acquire_owned().await?;
+            let share = self.semaphore(share).acquire_owned().await?;
             return Ok((shared.await?, Some(share)));
+        }
+
+        // The reserved permit is for the leases, which are in the home.
+        if let Share::Tenant(_) = share {
+            return Ok((shared.await?, None));
         }
 
         tokio::select! {
@@ -200,12 +216,15 @@ impl Pool {
         }
     }
 
-    /// Returns the semaphore that limits the requests to `table`. It leaves out the reserved
+    /// Returns the semaphore that limits the requests of `share`. It leaves out the reserved
     /// permit, and one for the other tables.
-    fn share(&self, table: String) -> Arc<Semaphore> {
+    fn semaphore(&self, share: Share) -> Arc<Semaphore> {
         let mut state = lock(&self.state);
-        let size = state.max_connections.saturating_sub(2).max(1);
-        let entry = state.shares.entry(table).or_default();
+        let mut size = state.max_connections.saturating_sub(2).max(1);
+        if let Share::Tenant(_) = share {
+            size = size.min(TENANT_SHARE);
+        }
+        let entry = state.shares.entry(share).or_default();
         entry.upgrade().unwrap_or_else(|| {
             let share = Arc::new(Semaphore::new(size as usize));
             *entry = Arc::downgrade(&share);
@@ -294,7 +313,9 @@ async fn close_idle(pool: Weak<Pool>) {
         sleep(PING_AFTER).await;
         let Some(pool) = pool.upgrade() else { return };
 
-        lock(&pool.state)
+        let mut state = lock(&pool.state);
+        state.shares.retain(|_, share| share.strong_count() > 0);
+        state
             .idle
             .retain(|pooled| pooled.used_at.elapsed() < IDLE_TIMEOUT);
     }

@@ -16,7 +16,7 @@ use super::{
     connector::{REQUEST_TIMEOUT, timed_out},
     driver::{NO_PARAMS, Output, Params, Statement},
     handle::SqlHandle,
-    pool::Checkout,
+    pool::{Checkout, Share},
     record::Record,
     settings::postgres_prelude,
 };
@@ -45,7 +45,11 @@ impl SqlHandle {
     /// The caller must not hold another session, unless this one is
     /// [prioritized](Self::prioritized). Otherwise, callers could deadlock on a full pool.
     pub async fn session(&self, operation: &'static str, table: &str) -> Result<Session> {
-        let checkout = self.pool.checkout(self.priority, self.qualify(table)).await;
+        let share = match &self.tenancy {
+            Some(tenancy) => Share::Tenant(tenancy.tenant.clone()),
+            None => Share::Table(self.qualify(table)),
+        };
+        let checkout = self.pool.checkout(self.priority, share).await;
         let mut checkout = checkout.map_err(|error| match self.file() {
             // Only SQLite has a file. If it never existed, the path is the likely mistake.
             Some(file) if !file.path.exists() && !file.was_opened() => self.unsupported(format!(

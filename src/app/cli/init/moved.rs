@@ -61,15 +61,33 @@ impl Moved {
     pub(super) async fn run(&self, database: &DatabaseRef, mut output: Output) -> CliResult {
         let registry = Registry::new(database);
         let snapshot = registry.load_optional().await?;
-        let outboxes = registry.find_moved(&snapshot).await?;
-        if outboxes.is_empty() {
+        let is_released = registry.leave_other_home(&snapshot).await?;
+        if is_released {
+            let json = json!({ "released": database.name() });
+            output.print(&json, "it is no longer a tenant of its former home")?;
+        }
+
+        let result = self.accept(&registry, &snapshot, is_released, output).await;
+        registry.request_wake().await?;
+        result
+    }
+
+    async fn accept(
+        &self,
+        registry: &Registry,
+        snapshot: &RegistrySnapshot,
+        is_released: bool,
+        mut output: Output,
+    ) -> CliResult {
+        let outboxes = registry.find_moved(snapshot).await?;
+        if outboxes.is_empty() && !is_released {
             print_stderr("no outbox belongs to another database, so nothing was changed");
             return Ok(());
         }
 
         if let Some(copied) = self.copied_at {
             return self
-                .accept_copies(&registry, &snapshot, &outboxes, copied, output)
+                .accept_copies(registry, snapshot, &outboxes, copied, output)
                 .await;
         }
 

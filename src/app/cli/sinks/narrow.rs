@@ -66,7 +66,7 @@ pub(super) async fn run(args: &NarrowArgs, options: &Options) -> CliResult {
 
     let snapshot = load_registry(database, &outboxes.handles).await?;
     require_sink(name, &snapshot, database)?;
-    let membership = MembershipSnapshot::load(database).await?;
+    let membership = Registry::new(database).load_membership().await?;
     let (mut removals, selectors) = plan(name, &outboxes, &snapshot, &membership).await?;
 
     let has_changes = !removals.is_empty() || !selectors.is_empty();

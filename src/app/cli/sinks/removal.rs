@@ -58,7 +58,7 @@ pub(super) struct Removal {
     pub(super) scheduled: u64,
     dead: u64,
     dead_more: bool,
-    done: bool,
+    pub(super) done: bool,
 }
 
 impl Removal {
@@ -109,6 +109,10 @@ impl Removal {
             dead_more: is_truncated(dead),
             done: false,
         })
+    }
+
+    pub(super) fn has_rows(&self) -> bool {
+        self.outstanding + self.scheduled + self.dead > 0
     }
 
     /// Describes the removal in one line. `change` and `dead_action` end in a participle.

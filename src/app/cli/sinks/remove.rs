@@ -11,6 +11,8 @@ use toa_outbox_core::{
     error::{Error, Result},
     lease::group::snapshot::MembershipSnapshot,
     model::{route::RouteId, row::Date, transition::SkipCause},
+    routing::tenant::Tenant,
+    store::DatabaseRef,
     util::text::plural,
 };
 use toa_outbox_relay::{
@@ -30,6 +32,7 @@ use crate::app::{
         options::{Options, actor},
         output::Output,
     },
+    config::Config,
     outboxes::Outboxes,
 };
 
@@ -68,7 +71,8 @@ pub(super) async fn run(args: &RemoveArgs, options: &Options) -> CliResult {
         "kept"
     };
     let (mut removals, selectors) = args.plan(&outboxes, &snapshot).await?;
-    let membership = MembershipSnapshot::load(&outboxes.database).await?;
+    let in_tenants = args.plan_tenants(&config, &outboxes.database).await?;
+    let membership = Registry::new(&outboxes.database).load_membership().await?;
     let served_check = args.check_unserved(&removals, &snapshot, &membership);
     if args.dry_run {
         // People preview a removal before they stop the relays, so this is no failure.
@@ -77,23 +81,35 @@ pub(super) async fn run(args: &RemoveArgs, options: &Options) -> CliResult {
         }
     } else {
         served_check?;
-        args.check_confirmed(&removals)?;
+        args.check_confirmed(removals.iter().chain(in_tenants.iter().map(|(_, it)| it)))?;
 
         let intent = Intent::new("remove", format!("sink {}", args.name));
         let audit = Audit::require(&outboxes.database, Some(&actor()), intent).await?;
         let result = args.apply(&outboxes, &mut removals, &selectors).await;
         removal::record(audit, &removals, "removed", dead_action, &result).await;
         result?;
+        args.discard_dead(in_tenants.iter().map(|(_, it)| it))
+            .await?;
     }
 
     let mut output = Output::best_effort(options.json);
     for removal in &removals {
         output.print(removal, removal.describe("removed", dead_action))?;
     }
+    for (tenant, mut removal) in in_tenants {
+        removal.done = !args.dry_run;
+        let mut json = json!(removal);
+        json["tenant"] = tenant.as_str().into();
+        let text = removal.describe("removed", dead_action);
+        output.print(&json, format!("{tenant}: {text}"))?;
+    }
     if removals.is_empty() {
         let name = &args.name;
         let would = if args.dry_run { "would be " } else { "" };
-        let text = format!("{name}: {would}removed, no outbox is affected");
+        let text = match config.process.tenants {
+            Some(_) => format!("{name}: {would}removed for all tenants"),
+            None => format!("{name}: {would}removed, no outbox is affected"),
+        };
         output.print(&json!({ "sink": name, "done": !args.dry_run }), text)?;
     }
     Ok(())
@@ -112,6 +128,10 @@ impl RemoveArgs {
         let database = &outboxes.database;
         let name = &self.name;
         require_sink(name, snapshot, database)?;
+        if snapshot.inherits(name) && self.outbox.is_none() {
+            let expected = "all tenants share it; omit --tenant, or exclude one with its `filter`";
+            return Err(invalid_arg("sink", name, expected));
+        }
 
         // With `--outbox`, the selectors stay, because they apply to the other outboxes too.
         let (only, selectors) = match &self.outbox {
@@ -153,6 +173,41 @@ impl RemoveArgs {
         Ok((removals, selectors))
     }
 
+    /// Returns what the tenants of `home` lose, if anything. Their relays cancel those deliveries,
+    /// once the home no longer has the sink.
+    async fn plan_tenants(
+        &self,
+        config: &Config,
+        home: &DatabaseRef,
+    ) -> Result<Vec<(Tenant, Removal)>> {
+        let Some(directory) = config.directory(home)?.filter(|_| self.outbox.is_none()) else {
+            return Ok(Vec::new());
+        };
+
+        let mut removals = Vec::new();
+        for tenant in directory.list().await?.tenants {
+            let outboxes = Outboxes::find(&directory.open(&tenant), config, &[]).await?;
+            let snapshot = load_registry(&outboxes.database, &outboxes.handles).await?;
+            for record in snapshot.sinks_named(&self.name) {
+                let routes = snapshot.routes_to(&record.outbox, &self.name);
+                let removal = Removal::plan(&outboxes, record, routes, &[]).await?;
+                if removal.has_rows() {
+                    removals.push((tenant.clone(), removal));
+                }
+            }
+        }
+        Ok(removals)
+    }
+
+    async fn discard_dead(&self, removals: impl Iterator<Item = &Removal>) -> Result<()> {
+        if self.discard_dead {
+            for store in removals.filter_map(|removal| removal.store.as_ref()) {
+                prune_dead(store, &self.name, Date(i64::MAX), SkipCause::Discarded).await?;
+            }
+        }
+        Ok(())
+    }
+
     /// Fails if a live instance serves the sink, because it would register it again.
     fn check_unserved(
         &self,
@@ -183,9 +238,8 @@ impl RemoveArgs {
     }
 
     /// Fails if outstanding deliveries would be dropped without `--yes`.
-    fn check_confirmed(&self, removals: &[Removal]) -> CliResult {
+    fn check_confirmed<'a>(&self, removals: impl Iterator<Item = &'a Removal>) -> CliResult {
         let rows: u64 = removals
-            .iter()
             .map(|removal| removal.outstanding + removal.scheduled)
             .sum();
         if rows > 0 && !self.yes {
@@ -207,11 +261,7 @@ impl RemoveArgs {
         let name = &self.name;
         removal::apply(&outboxes.database, name, removals, selectors).await?;
 
-        if self.discard_dead {
-            for store in removals.iter().filter_map(|removal| removal.store.as_ref()) {
-                prune_dead(store, name, Date(i64::MAX), SkipCause::Discarded).await?;
-            }
-        }
+        self.discard_dead(removals.iter()).await?;
 
         // With `--force`, an instance may still serve the sink and must keep its position.
         if !self.force {

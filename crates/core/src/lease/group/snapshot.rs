@@ -11,11 +11,15 @@ use bson::{DateTime, Document};
 use super::{GroupStore, Owners, codec, covers_route, declaration_name, instance_of, route_name};
 use crate::{
     error::Result,
-    lease::protocol::{GroupState, Member},
+    lease::{
+        protocol::{GroupState, Member, Route, Routes},
+        tenants::{ALL_TENANTS, tenant_route},
+    },
     model::{
         lane::{LANES, Slot},
         route::RouteId,
     },
+    routing::tenant::Tenant,
 };
 
 #[derive(Clone, Debug, Default)]
@@ -62,6 +66,38 @@ impl MembershipSnapshot {
             }
         }
         Ok(snapshot)
+    }
+
+    /// Turns the groups of a home into those of one `tenant`, as if they listed its `routes`. Each
+    /// of those is given with its outbox.
+    pub fn into_tenant(mut self, tenant: &Tenant, routes: &[(&str, RouteId)]) -> Self {
+        for (sink, group) in &mut self.groups {
+            let shared: Route = route_name(ALL_TENANTS, tenant_route(sink)).into();
+            let own = routes
+                .iter()
+                .filter(|(_, route)| *route.sink == **sink)
+                .map(|(outbox, route)| route_name(outbox, route).into());
+            let own: Routes = Arc::new(own.collect());
+
+            let is_owner = |member: &&Member| {
+                let slot = group.state.slot(&member.id, &shared);
+                slot.is_some_and(|slot| slot.owns(tenant.lane()))
+            };
+            let owner = group.live().find(is_owner).map(|member| member.id.clone());
+
+            // Without a live owner, any of the members may be the next.
+            group.state.members.retain(|member| {
+                member.routes.contains(&shared) && owner.as_ref().is_none_or(|id| *id == member.id)
+            });
+            for member in &mut group.state.members {
+                member.routes = Arc::clone(&own);
+            }
+            let members = &group.state.members;
+            group
+                .alive
+                .retain(|id| members.iter().any(|member| *member.id == **id));
+        }
+        self
     }
 
     /// Returns the sinks and groups with a member that serves the outbox.

@@ -69,6 +69,12 @@ catalog! {
         "1 if the sink selects events that no instance serves";
     describe_gauge FAILED_OUTBOXES = "toa_outbox_failed_outboxes",
         "Outboxes that the sidecar cannot relay";
+    describe_gauge TENANTS = "toa_outbox_tenants",
+        "Tenants that this instance serves, by state";
+    describe_gauge FAILING_TENANTS = "toa_outbox_failing_tenants",
+        "Tenants of this instance that have a blocked key or a failing database request";
+    describe_gauge SWEEP_AGE = "toa_outbox_tenant_sweep_age_seconds",
+        "Longest time since this instance examined one of its tenants";
     describe_gauge MEMBERS = "toa_outbox_members",
         "Instances that share the sink";
     describe_gauge CONNECTED = "toa_outbox_connected",

@@ -9,9 +9,7 @@ use std::{
 };
 
 use futures::future::join;
-use toa_outbox_core::{
-    error::Result, lease::group::snapshot::MembershipSnapshot, store::DatabaseRef,
-};
+use toa_outbox_core::{error::Result, store::DatabaseRef};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
@@ -55,7 +53,7 @@ impl Hold {
             // The renewal came too late. A relay may have resumed meanwhile, so begin again.
         }
 
-        let membership = MembershipSnapshot::load(database).await?;
+        let membership = Registry::new(database).load_membership().await?;
         let is_running = |sink: &String| !membership.live_instances(sink).is_empty();
         let notice = if self.sinks.iter().any(is_running) {
             MAX_NOTICE

@@ -23,6 +23,7 @@ use super::{
     steps::{SkipReason, Step, drop_empty_resends, select_steps},
 };
 use crate::admin::{outbox_names, rows::search};
+use crate::registry::Registry;
 
 /// A page ends before its stored rows exceed this many bytes, because changing it is one request.
 const MAX_PAGE_BYTES: u64 = 8 << 20;
@@ -57,7 +58,11 @@ impl<'p, 'a> Selection<'p, 'a> {
     pub(super) async fn fill(plan: &'p mut Plan<'a>) -> Result<()> {
         // A discard retries no sink, so it need not know which of them are running.
         let membership = match plan.operation {
-            RowAction::Replay => MembershipSnapshot::load(plan.operator.database).await?,
+            RowAction::Replay => {
+                Registry::new(plan.operator.database)
+                    .load_membership()
+                    .await?
+            }
             RowAction::Discard => MembershipSnapshot::default(),
         };
 

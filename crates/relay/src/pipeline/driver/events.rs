@@ -34,13 +34,13 @@ enum Sample {
     Failed,
 }
 
-/// Identifies the full name of an event.
+/// Identifies the full name of an event, and its tenant, whose failures hold back no other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct EventId(u64);
 
 impl EventId {
     pub(super) fn of(message: &Message) -> Self {
-        let name = (message.component(), message.label());
+        let name = (message.tenant(), message.component(), message.label());
         Self(hash_of(name))
     }
 }

@@ -25,7 +25,7 @@ use toa_outbox_core::{
         routes::{Rendering, RouteSet, Routes},
     },
     sink::{Outcome, options::SinkOptions},
-    store::{sanitize_error, sanitize_reason},
+    store::{sanitize_error, sanitize_reason, tenants::Tenancy},
     telemetry::{
         command::CliCommand,
         log::Escaped,
@@ -111,9 +111,14 @@ impl SinkHandle {
     }
 
     /// Adds a sequencer for the rows of `outbox`, if the sink has key order.
-    pub(crate) fn with_sequencer(self, outbox: &str, interval: Duration) -> Self {
+    pub(crate) fn with_sequencer(
+        self,
+        outbox: &str,
+        tenancy: Option<&Tenancy>,
+        interval: Duration,
+    ) -> Self {
         Self {
-            sequencer: self.worker.add_sequencer(outbox, interval),
+            sequencer: self.worker.add_sequencer(outbox, tenancy, interval),
             ..self
         }
     }

@@ -72,6 +72,10 @@ pub struct Found {
 }
 
 impl Found {
+    pub(crate) fn has_outboxes(&self) -> bool {
+        !self.components.is_empty()
+    }
+
     /// Returns the outboxes whose existing rows a [starting](starting_now) sink will skip.
     ///
     /// Writes their manifests first. Skipping marks rows as finished, and an outbox that has

@@ -144,7 +144,8 @@ impl Activation {
 /// runs.
 ///
 /// `outboxes` are the existing outboxes that the requests cover. `starting` names the sinks that
-/// are [`starting_now`], and so must not get the rows that those outboxes already have.
+/// are [`starting_now`], and so must not get the rows that those outboxes already have. A new sink
+/// is active no sooner than `min_notice` from now.
 ///
 /// # Errors
 ///
@@ -156,6 +157,7 @@ pub(super) async fn register(
     requests: &[RegistrationRequest],
     outboxes: &[StoreRef],
     starting: &[String],
+    min_notice: Duration,
 ) -> Result<Activation> {
     // Reload the registry, because preparing an outbox may have marked it as relayed by its own
     // service, which hides it from discovering sinks.
@@ -180,7 +182,7 @@ pub(super) async fn register(
     }
     register_all(cache, &starts_now, &before).await?;
     // Shorten the wait for activation to the time that the writers need to notice the sinks.
-    let activation = activate(cache, requests).await?;
+    let activation = activate(cache, requests, min_notice).await?;
 
     // If a removed ordered sink is registered again without a cursor, nothing will use or remove
     // its old cursor (its position in the outbox), so delete it.
@@ -238,14 +240,18 @@ async fn register_all(
 }
 
 /// Brings the activation of each sink forward to when the writers in its scope will have seen it.
-async fn activate(cache: &RegistryCache, requests: &[RegistrationRequest]) -> Result<Activation> {
+async fn activate(
+    cache: &RegistryCache,
+    requests: &[RegistrationRequest],
+    min_notice: Duration,
+) -> Result<Activation> {
     // Read after registering. A writer that announces itself later sees the registrations.
     let mut snapshot = cache.refresh().await?;
     let mut pending = Vec::new();
     for RegistrationRequest { id, .. } in requests {
         let active_at = snapshot.active_at(id);
         if active_at.is_some_and(|at| at.0 > snapshot.read_at) {
-            let delay = snapshot.omit_window(id);
+            let delay = snapshot.omit_window(id).max(min_notice);
             pending.push(cache.registry.activate(id, delay));
         }
     }

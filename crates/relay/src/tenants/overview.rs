@@ -1,0 +1,288 @@
+//! The state of all tenants, for `status` and the console. It needs no running relay.
+
+use std::{cmp::Reverse, collections::BTreeMap, sync::Arc, time::Duration};
+
+use futures::{StreamExt, stream};
+use serde::Serialize;
+use toa_outbox_core::{
+    error::{Error, Result},
+    lease::{group::snapshot::MembershipSnapshot, tenants::ALL_TENANTS},
+    model::issue::{Issue, IssueKind, Severity},
+    routing::tenant::Tenant,
+    store::backlog::BacklogStats,
+    util::{clock::format_secs, text::plural},
+};
+use tokio::time::timeout;
+
+use super::{
+    directory::Directory,
+    survey::{Survey, SurveyLimits},
+};
+use crate::{
+    health::sink::{MAX_COUNT, reported},
+    registry::{Registry, RegistrySnapshot, cache::RegistryCache, moved::Move},
+};
+
+const CONCURRENCY: usize = 8;
+
+/// How long a locked tenant may delay the overview.
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// No rolling deploy lasts this long without an instance joining or leaving.
+const MAX_DEPLOY_PAUSE: Duration = Duration::from_mins(10);
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Overview {
+    pub total: Counts,
+    pub sinks: Vec<SinkSummary>,
+    /// The worst first: those with a problem, then by the age of their backlog and by dead letters.
+    pub tenants: Vec<TenantSummary>,
+    /// What concerns more than one tenant.
+    pub issues: Vec<Issue>,
+    /// The longest time since a running instance has swept a tenant.
+    pub sweep_age_seconds: Option<u64>,
+}
+
+#[derive(Clone, Copy, Default, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Counts {
+    pub backlog: u64,
+    pub oldest_seconds: Option<u64>,
+    pub dead: u64,
+    /// Whether counting has stopped at its limit in some outbox.
+    pub more: bool,
+}
+
+#[derive(Serialize)]
+pub struct SinkSummary {
+    pub sink: String,
+    /// The live instances that run it.
+    pub instances: usize,
+    pub paused: bool,
+    #[serde(flatten)]
+    pub counts: Counts,
+}
+
+#[derive(Serialize)]
+pub struct TenantSummary {
+    pub tenant: String,
+    #[serde(flatten)]
+    pub counts: Counts,
+    /// What keeps its events from being delivered.
+    pub problem: Option<String>,
+}
+
+impl Counts {
+    fn of(backlog: &BacklogStats, dead: u64) -> Self {
+        Self {
+            backlog: backlog.rows,
+            oldest_seconds: backlog.oldest.as_ref().map(|it| it.due_for().as_secs()),
+            dead,
+            more: backlog.rows.max(dead) >= MAX_COUNT,
+        }
+    }
+
+    fn add(&mut self, other: Self) {
+        self.backlog += other.backlog;
+        self.oldest_seconds = self.oldest_seconds.max(other.oldest_seconds);
+        self.dead += other.dead;
+        self.more |= other.more;
+    }
+}
+
+impl TenantSummary {
+    pub fn needs_attention(&self) -> bool {
+        self.problem.is_some() || self.counts.backlog > 0 || self.counts.dead > 0
+    }
+}
+
+impl Overview {
+    /// Fails only if the home is unreadable. An unreadable tenant has a problem.
+    pub async fn load(directory: &Directory) -> Result<Self> {
+        let listing = directory.list().await?;
+        let home = RegistryCache::open_optional(Registry::new(directory.home())).await?;
+        let membership = MembershipSnapshot::load(directory.home()).await?;
+        let snapshot = home.snapshot();
+
+        let inspections: Vec<_> = listing
+            .tenants
+            .iter()
+            .map(|tenant| inspect(directory, &home, tenant))
+            .collect();
+        let inspections: Vec<_> = stream::iter(inspections)
+            .buffered(CONCURRENCY)
+            .collect()
+            .await;
+
+        let mut reported = BTreeMap::new();
+        for (_, issue) in snapshot.tenant_issues() {
+            reported.entry(issue.tenant).or_insert(issue.reason);
+        }
+
+        let mut overview = Self {
+            total: Counts::default(),
+            sinks: Vec::new(),
+            tenants: Vec::new(),
+            issues: shared_issues(&snapshot, &membership),
+            sweep_age_seconds: snapshot.sweep_age().map(|age| age.as_secs()),
+        };
+        for sink in snapshot.sink_names() {
+            overview.sinks.push(SinkSummary {
+                sink: sink.to_owned(),
+                instances: membership.live_instances(sink).len(),
+                paused: snapshot.paused.contains_key(sink),
+                counts: Counts::default(),
+            });
+        }
+        for (tenant, (survey, problem)) in listing.tenants.iter().zip(inspections) {
+            let reported = reported.get(tenant.as_str()).map(ToString::to_string);
+            overview.add(tenant, &survey, problem.or(reported));
+        }
+        for name in listing.misnamed {
+            overview.tenants.push(TenantSummary {
+                tenant: name,
+                counts: Counts::default(),
+                problem: Some(format!("it is not served; expected {}", Tenant::EXPECTED)),
+            });
+        }
+
+        overview.tenants.sort_by_key(
+            |TenantSummary {
+                 counts, problem, ..
+             }| { Reverse((problem.is_some(), counts.oldest_seconds, counts.dead)) },
+        );
+        Ok(overview)
+    }
+
+    fn add(&mut self, tenant: &Tenant, survey: &Survey, mut problem: Option<String>) {
+        let mut counts = Counts::default();
+        for outbox in &survey.outboxes {
+            let dead = outbox.sinks.iter().map(|sink| sink.dead).sum();
+            counts.add(Counts::of(&outbox.backlog, dead));
+
+            for sink in &outbox.sinks {
+                let name = &sink.name;
+                match self.sinks.iter_mut().find(|it| it.sink == *name) {
+                    Some(shared) => {
+                        shared.counts.add(Counts::of(&sink.backlog, sink.dead));
+                        if sink.is_paused && !shared.paused {
+                            problem.get_or_insert(format!("sink {name} is paused for it"));
+                        }
+                    }
+                    None => {
+                        problem.get_or_insert(format!(
+                            "its rows wait for sink {name}, which is registered only in its own \
+                             database"
+                        ));
+                    }
+                }
+            }
+        }
+
+        self.total.add(counts);
+        self.tenants.push(TenantSummary {
+            tenant: tenant.to_string(),
+            counts,
+            problem,
+        });
+    }
+
+    /// Returns one sentence about the tenants and their backlog.
+    pub fn headline(&self) -> String {
+        let tenants = plural(self.tenants.len(), "tenant");
+        let failing = self.tenants.iter().filter(|it| it.problem.is_some());
+        let problems = match failing.count() {
+            0 => "none".to_owned(),
+            count => count.to_string(),
+        };
+
+        let more = if self.total.more { "at least " } else { "" };
+        let backlog = match self.total.oldest_seconds {
+            Some(age) => {
+                let rows = plural(self.total.backlog, "row");
+                format!(
+                    "The backlog has {more}{rows}, the oldest from {} ago",
+                    format_secs(age)
+                )
+            }
+            None => "There is no backlog".to_owned(),
+        };
+        format!("{tenants}, {problems} with a problem. {backlog}.")
+    }
+}
+
+/// Returns the survey of `tenant`, which is empty if it fails, and the problem that it shows.
+async fn inspect(
+    directory: &Directory,
+    home: &Arc<RegistryCache>,
+    tenant: &Tenant,
+) -> (Survey, Option<String>) {
+    let inspect = async {
+        let registry = Registry::of_tenant(&directory.open(tenant), home);
+        let snapshot = registry.load_new().await?;
+        snapshot.check_home()?;
+
+        let limits = SurveyLimits {
+            horizon: Duration::ZERO,
+            max_count: MAX_COUNT,
+        };
+        let survey = Survey::take(&registry, &snapshot, limits).await?;
+        let moved = survey
+            .outboxes
+            .iter()
+            .find_map(|it| snapshot.moved(&it.table));
+        let problem = moved.map(|moved| format!("{}; {}", moved.cause(), Move::REMEDY));
+        Ok::<_, Error>((survey, problem))
+    };
+
+    match timeout(TIMEOUT, inspect).await {
+        Ok(Ok(inspection)) => inspection,
+        Ok(Err(error)) => (Survey::default(), Some(error.to_string())),
+        Err(_) => (Survey::default(), Some("reading it has timed out".into())),
+    }
+}
+
+/// Returns the issues of the sinks and of the instances, which all tenants share.
+fn shared_issues(snapshot: &RegistrySnapshot, membership: &MembershipSnapshot) -> Vec<Issue> {
+    let mut issues = Vec::new();
+    for sink in snapshot.sink_names() {
+        let subject = format!("sink {sink}");
+        let mut add = |kind, severity, cause: String, remedy: String| {
+            issues.push(Issue::new(kind, severity, &subject, cause, remedy));
+        };
+
+        if let Some(pause) = snapshot.paused.get(sink) {
+            let cause = format!("paused for all tenants: {}", pause.reason);
+            let remedy = format!("run `{}`", pause.resume_command(sink));
+            add(IssueKind::Paused, Severity::Warning, cause, remedy);
+        }
+        if membership.live_instances(sink).is_empty() {
+            let cause = "no instance runs it, so the rows of all tenants wait for it".into();
+            let remedy = format!("start one, or run `toa-outbox sinks remove {sink}`");
+            add(IssueKind::Unserved, Severity::Error, cause, remedy);
+        }
+        if membership.declarations(ALL_TENANTS, sink) > 1 {
+            let group = membership.groups.get(sink);
+            let is_lasting = group.is_some_and(|group| group.epoch_age > MAX_DEPLOY_PAUSE);
+            let severity = if is_lasting {
+                Severity::Error
+            } else {
+                Severity::Warning
+            };
+            let cause = "its instances differ in their `tenants` or their sinks, so some tenants \
+                         may not be served";
+            let remedy = "finish the deploy, or give all instances the same configuration";
+            add(
+                IssueKind::DeclarationConflict,
+                severity,
+                cause.into(),
+                remedy.into(),
+            );
+        }
+
+        let own = snapshot.issues(ALL_TENANTS, sink, membership);
+        issues.extend(own.map(|issue| reported(sink, &issue.scope, &issue.reason, issue.fault)));
+    }
+    issues
+}

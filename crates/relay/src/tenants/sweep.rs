@@ -1,0 +1,151 @@
+//! [Surveys](Survey) every tenant of this instance periodically, and wakes those that need it.
+
+use std::{
+    collections::HashMap,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use futures::{StreamExt, stream};
+use toa_outbox_core::{
+    error::{Error, Result},
+    model::{row::Date, sink::Order, transition::SkipCause},
+    routing::tenant::Tenant,
+    settings::Settings,
+    store::StoreOptions,
+    util::{clock::millis, lock::lock},
+};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{
+    Tenants,
+    roster::Wake,
+    survey::{Survey, SurveyLimits},
+};
+use crate::{
+    health::sink::MAX_COUNT, pipeline::driver::Unrouted, registry::Registry,
+    upkeep::cleanup::prune_dead,
+};
+
+/// The number of poll intervals between two sweeps of a tenant.
+const SWEEP_INTERVALS: u32 = 12;
+
+/// How often to look for tenants whose sweep is due.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+const CONCURRENCY: usize = 4;
+
+/// How long a locked tenant may delay the sweep of the others.
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+pub(super) fn period(settings: &Settings) -> Duration {
+    settings.interval * SWEEP_INTERVALS
+}
+
+/// Returns the limits of a survey that no scheduled row can slip past, even if one sweep is late.
+pub(super) fn limits(settings: &Settings, max_count: u64) -> SurveyLimits {
+    SurveyLimits {
+        horizon: period(settings) * 2,
+        max_count,
+    }
+}
+
+pub(super) async fn run(tenants: &Arc<Tenants>) {
+    let sweep = Sweep {
+        tenants,
+        probed_at: Mutex::default(),
+    };
+    loop {
+        // Without hints, the sweep is all that finds new rows.
+        let max_age = if tenants.watching.is_failing() {
+            tenants.home.settings.interval
+        } else {
+            Duration::MAX
+        };
+
+        let due = tenants.roster.take_due(&tenants.home.lanes.list(), max_age);
+        stream::iter(due)
+            .for_each_concurrent(CONCURRENCY, |tenant| sweep.visit(tenant))
+            .await;
+        sleep(CHECK_INTERVAL).await;
+    }
+}
+
+struct Sweep<'a> {
+    tenants: &'a Arc<Tenants>,
+    /// When a tenant was last woken to probe each partition of each sink.
+    probed_at: Mutex<HashMap<(String, String), Instant>>,
+}
+
+impl Sweep<'_> {
+    async fn visit(&self, tenant: Tenant) {
+        let timed_out = |_| Err(Error::store("sweeping", tenant.as_str(), "timed out"));
+        let result = timeout(TIMEOUT, self.survey(&tenant)).await;
+        let result = result.unwrap_or_else(timed_out);
+
+        // One unreadable outbox fails the survey, and must not hold up the tenant's others.
+        let must_wake = result.as_ref().map_or(true, |survey| {
+            survey.needs_relay || self.needs_probe(survey)
+        });
+        let survey = result.map_err(|error| error.to_string());
+        self.tenants.roster.record_sweep(&tenant, survey);
+        if must_wake {
+            self.tenants.wake(&tenant, Wake::Sweep);
+        }
+    }
+
+    /// Also deletes the expired dead letters, which is too little work to wake the tenant for.
+    async fn survey(&self, tenant: &Tenant) -> Result<Survey> {
+        let home = &self.tenants.home;
+        let database = self.tenants.directory.open(tenant);
+        let registry = Registry::of_tenant(&database, &home.registry);
+        let snapshot = registry.load_new().await?;
+        let survey = Survey::take(&registry, &snapshot, limits(&home.settings, MAX_COUNT)).await?;
+
+        for outbox in &survey.outboxes {
+            for worker in home.workers() {
+                let has_dead = outbox
+                    .sinks
+                    .iter()
+                    .any(|sink| sink.dead > 0 && sink.name == *worker.name);
+                if has_dead && let Some(retention) = worker.options.retry.retention() {
+                    let store = database.store(&outbox.table, StoreOptions::default());
+                    let cutoff = Date(snapshot.now().saturating_sub(millis(retention)));
+                    prune_dead(&store, &worker.name, cutoff, SkipCause::Expired).await?;
+                }
+            }
+        }
+        Ok(survey)
+    }
+
+    /// Returns `true` if the tenant must wake for its messages that wait for a consumer.
+    ///
+    /// Partitions are shared, so one tenant per period probes each. Once that has found a consumer,
+    /// all do.
+    fn needs_probe(&self, survey: &Survey) -> bool {
+        let home = &self.tenants.home;
+        let mut probed_at = lock(&self.probed_at);
+        probed_at.retain(|_, at| at.elapsed() < period(&home.settings));
+
+        let mut needs_probe = false;
+        for sink in survey.outboxes.iter().flat_map(|outbox| &outbox.sinks) {
+            let Some(worker) = home.workers().iter().find(|it| *it.name == sink.name) else {
+                continue;
+            };
+            let driver = &worker.driver;
+
+            for partition in &sink.waiting {
+                let rule = driver.unrouted(partition);
+                if rule == Unrouted::Skip || driver.is_forgotten(partition) {
+                    needs_probe = true;
+                } else if worker.options.order == Order::None {
+                    let key = (sink.name.clone(), partition.clone());
+                    let is_first = !probed_at.contains_key(&key);
+                    probed_at.entry(key).or_insert_with(Instant::now);
+                    needs_probe |= is_first || driver.has_had_consumer(partition);
+                }
+            }
+        }
+        needs_probe
+    }
+}

@@ -1,0 +1,122 @@
+//! The sinks that tenants inherit from their home, and copies of tenants.
+
+use bson::{Document, doc};
+use futures::TryStreamExt;
+use test_support::{Fixture, OUTBOX, Store, TIMEOUT, eventually, store_test};
+
+use super::{assert_delivers, home, isolation::wait_problem, wait_tenants};
+
+/// Gives the tenant `to` the contents of `from`, which no longer exists on PostgreSQL afterwards.
+async fn copy(home: &Fixture, from: &str, to: &str) {
+    let (from, to) = (home.tenant_name(from), home.tenant_name(to));
+    let Store::Mongo(database) = &home.store else {
+        return home
+            .execute(&format!("ALTER SCHEMA \"{from}\" RENAME TO \"{to}\""))
+            .await;
+    };
+
+    let client = database.client();
+    for name in [OUTBOX, "outbox_sinks"] {
+        let source = client.database(&from).collection::<Document>(name);
+        let documents: Vec<_> = source
+            .find(doc! {})
+            .await
+            .unwrap()
+            .try_collect()
+            .await
+            .unwrap();
+        let target = client.database(&to).collection::<Document>(name);
+        target.insert_many(documents).await.unwrap();
+    }
+}
+
+#[store_test(mongodb, postgres)]
+async fn older_instance_keeps_rows_for_a_sink_that_it_lacks() {
+    let home = home().await;
+    let tenant = home.create_tenant("a").await;
+    let _older = home.start().ready().await;
+    assert_delivers(&tenant, 1).await;
+
+    let newer = home.clone().with_sink("late", "");
+    newer.start().ready().await.stop().await;
+    let ids = tenant.qualify(&tenant.write(10).await);
+    home.wait_received("hook", &ids).await;
+    tenant.wait_recorded("hook").await;
+    assert_eq!(tenant.count_outstanding_for("late").await, 10);
+
+    let _newer = newer.start();
+    home.wait_received("late", &ids).await;
+    tenant.wait_published().await;
+}
+
+/// Relays cancel the deliveries of a removed sink after 45 seconds.
+#[store_test(mongodb, postgres, nightly)]
+async fn removed_sink_releases_the_rows_of_every_tenant() {
+    let home = home().await;
+    let tenant = home.create_tenant("a").await;
+    home.clone()
+        .with_sink("old", "")
+        .start()
+        .ready()
+        .await
+        .stop()
+        .await;
+    let sidecar = home.start().ready().await;
+    tenant.write(3).await;
+    tenant.wait_recorded("hook").await;
+
+    home.assert_fails("sinks remove old", "at least 3 rows")
+        .await;
+    tenant
+        .assert_fails("sinks remove old", "all tenants share it")
+        .await;
+    home.run("sinks remove old --yes").await;
+    eventually(TIMEOUT * 2, "the rows finish", async || {
+        tenant.unpublished().await == 0
+    })
+    .await;
+    wait_tenants(&sidecar, 1, 0).await;
+}
+
+#[store_test(mongodb, postgres)]
+async fn copy_without_unfinished_rows_becomes_a_tenant() {
+    let home = home().await;
+    let template = home.create_tenant("template").await;
+    let sidecar = home.start().ready().await;
+    assert_delivers(&template, 2).await;
+    sidecar.stop().await;
+
+    copy(&home, "template", "new").await;
+    let _sidecar = home.start().ready().await;
+    let new = home.tenant("new");
+    eventually(TIMEOUT, "the copy is accepted", async || {
+        let manifest = new.store.record(&doc! { "outbox": OUTBOX }).await.unwrap();
+        manifest.get_str("database").unwrap().ends_with("-new")
+    })
+    .await;
+
+    assert_delivers(&new, 1).await;
+    assert_eq!(home.received("hook").len(), 3);
+    let component = format!("{}.orders", home.name);
+    assert_eq!(home.requests("hook")[2].header("toa-component"), component);
+}
+
+#[store_test(mongodb, postgres)]
+async fn copy_with_unfinished_rows_waits_for_init() {
+    let home = home().await;
+    let original = home.create_tenant("a").await;
+    let sidecar = home.start().ready().await;
+    assert_delivers(&original, 1).await;
+    sidecar.stop().await;
+    let ids = original.write(2).await;
+
+    copy(&home, "a", "restored").await;
+    let sidecar = home.start().ready().await;
+    wait_problem(&home, "restored", "init --restored").await;
+    sidecar.wait_for_log("cannot serve a tenant").await;
+    let restored = home.tenant("restored");
+    assert_eq!(restored.unpublished().await, 2);
+
+    restored.run("init --restored").await;
+    home.wait_received("hook", &restored.qualify(&ids)).await;
+}
