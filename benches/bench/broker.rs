@@ -7,8 +7,8 @@ use std::{
 
 use futures::{StreamExt, future::join_all};
 use lapin::{
-    BasicProperties, Channel, Connection, Consumer, ExchangeKind, PublisherConfirm, options::*,
-    types::FieldTable,
+    BasicProperties, Channel, Connection, Consumer, ExchangeKind, PublisherConfirm,
+    message::Delivery, options::*, types::FieldTable,
 };
 use test_support::Rabbit;
 use tokio::sync::{OnceCell, mpsc};
@@ -208,6 +208,40 @@ pub async fn consume<'a>(queues: impl IntoIterator<Item = &'a Queue>) -> Arrival
         });
     }
     arrivals
+}
+
+/// Consumes a queue on a connection of its own, and notes when each message arrived.
+pub struct Subscription {
+    connection: Connection,
+    deliveries: mpsc::UnboundedReceiver<(Delivery, Instant)>,
+}
+
+impl Subscription {
+    pub async fn open(queue: &Queue) -> Self {
+        let (connection, channel) = connect(&Queue::address().await).await;
+        let mut consumer = queue.consumer(&channel).await;
+
+        let (sender, deliveries) = mpsc::unbounded_channel();
+        tokio::spawn(async move {
+            while let Some(Ok(delivery)) = consumer.next().await {
+                // Fails only after `close`.
+                let _ = sender.send((delivery, Instant::now()));
+            }
+        });
+        Self {
+            connection,
+            deliveries,
+        }
+    }
+
+    pub async fn next(&mut self) -> (Delivery, Instant) {
+        self.deliveries.recv().await.expect("an open channel")
+    }
+
+    pub async fn close(self) {
+        let closing = self.connection.close(200, "OK".into());
+        closing.await.expect("an open connection");
+    }
 }
 
 /// Publishes the events of one component with the bare client, on a connection of its own.

@@ -11,7 +11,8 @@ use crate::{
     Scale, TIMEOUT,
     broker::{Queue, broker},
     destination::Destination,
-    env_number,
+    env_seconds,
+    meter::Load,
     mongo::{Mongo, MongoDb, integer},
     report::Metric,
     sidecar::{Launch, Sidecar},
@@ -91,13 +92,15 @@ pub async fn after_drain(size: &Scale) -> Vec<Metric> {
 ///
 /// `WARMUP` and `WINDOW` are in seconds. `BASELINE` idles at the same time, on another server.
 pub async fn many<S: Store>(size: &Scale) -> Vec<Metric> {
-    let seconds = |name, default| env_number(name).map_or(default, |seconds| seconds as u64);
-    let warmup = Duration::from_secs(seconds("WARMUP", 40));
-    let window = Duration::from_secs(seconds("WINDOW", size.seconds(60, 300)));
+    let warmup = env_seconds("WARMUP", 40);
+    let window = env_seconds("WINDOW", size.seconds(60, 300));
 
     let relays = join_all(Launch::binaries().into_iter().map(IdleRelay::<S>::start)).await;
     sleep(warmup).await;
-    let loads = join_all(relays.iter().map(|relay| relay.measure(window))).await;
+    let loads = relays
+        .iter()
+        .map(|relay| Load::measure(&relay.store, &relay.sidecar, window));
+    let loads = join_all(loads).await;
 
     let mut statuses = vec![Vec::new(); relays.len()];
     let mut first_sends = vec![Vec::new(); relays.len()];
@@ -134,16 +137,6 @@ struct IdleRelay<S: Store> {
     store: S,
 }
 
-struct Load {
-    /// In percent of a core.
-    database: f64,
-    relay: f64,
-    /// Per second.
-    statements: f64,
-    /// In MiB.
-    memory: f64,
-}
-
 impl<S: Store> IdleRelay<S> {
     async fn start(launch: Launch) -> Self {
         let store = S::start().await;
@@ -167,21 +160,6 @@ impl<S: Store> IdleRelay<S> {
             launch,
             db,
             store,
-        }
-    }
-
-    async fn measure(&self, window: Duration) -> Load {
-        let before = self.store.usage().await;
-        let relay_cpu = self.sidecar.cpu_time();
-        sleep(window).await;
-        let after = self.store.usage().await;
-
-        let percent = |cpu: Duration| cpu.div_duration_f64(window) * 100.0;
-        Load {
-            database: percent(after.cpu.saturating_sub(before.cpu)),
-            relay: percent(self.sidecar.cpu_time() - relay_cpu),
-            statements: (after.statements - before.statements) as f64 / window.as_secs_f64(),
-            memory: self.sidecar.memory(),
         }
     }
 

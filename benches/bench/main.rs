@@ -35,6 +35,7 @@ mod sinks;
 mod sqs;
 mod store;
 mod takeover;
+mod tenants;
 mod webhook;
 mod workload;
 mod write;
@@ -83,6 +84,10 @@ fn env_text(name: &str) -> Option<String> {
 
 fn env_number(name: &str) -> Option<usize> {
     Some(env_text(name)?.parse().expect(name))
+}
+
+fn env_seconds(name: &str, default: u64) -> Duration {
+    Duration::from_secs(env_number(name).map_or(default, |seconds| seconds as u64))
 }
 
 struct Bench {
@@ -181,6 +186,10 @@ const BENCHES: &[Bench] = &[
         Box::pin(actions::run::<Postgres>(size))
     }),
     full("many", |size| Box::pin(components::run(size))),
+    full("tenants", |size| Box::pin(tenants::run::<Mongo>(size))),
+    full("pg-tenants", |size| {
+        Box::pin(tenants::run::<Postgres>(size))
+    }),
     #[cfg(feature = "aws")]
     quick("sqs", |size| Box::pin(sqs::run::<Mongo>(size))),
     #[cfg(feature = "aws")]

@@ -10,6 +10,7 @@ use crate::{
     destination::Destination,
     progress::Progress,
     report::Samples,
+    sidecar::Sidecar,
     store::{Store, Usage},
 };
 
@@ -57,6 +58,44 @@ pub fn memory(runs: &[Run]) -> (&'static str, f64) {
     ("peak_memory_mib", peak)
 }
 
+/// What a sidecar and its database use over a period, whatever the number of events.
+pub struct Load {
+    /// In percent of a core.
+    pub database: f64,
+    pub relay: f64,
+    /// Per second.
+    pub statements: f64,
+    /// In MiB, at the end.
+    pub memory: f64,
+}
+
+impl Load {
+    pub async fn measure(store: &impl Store, sidecar: &Sidecar, window: Duration) -> Self {
+        let before = store.usage().await;
+        let relay_cpu = sidecar.cpu_time();
+        sleep(window).await;
+        let after = store.usage().await;
+
+        Self {
+            database: percent_of_core(before.cpu, after.cpu, window),
+            relay: percent_of_core(relay_cpu, sidecar.cpu_time(), window),
+            statements: (after.statements - before.statements) as f64 / window.as_secs_f64(),
+            memory: sidecar.memory(),
+        }
+    }
+}
+
+/// Measures [`Load::database`] while no sidecar runs.
+pub async fn database_load(store: &impl Store, window: Duration) -> f64 {
+    let before = store.usage().await;
+    sleep(window).await;
+    percent_of_core(before.cpu, store.usage().await.cpu, window)
+}
+
+fn percent_of_core(before: Duration, after: Duration, window: Duration) -> f64 {
+    after.saturating_sub(before).div_duration_f64(window) * 100.0
+}
+
 /// Watches the process `pid` relay events from `store` to `destination`.
 pub struct Meter<'a, S, D> {
     store: &'a S,
@@ -96,6 +135,11 @@ impl<'a, S: Store, D: Destination> Meter<'a, S, D> {
     /// A window within the drain would omit the work on the thousands of rows that a relay reads
     /// ahead, and so favour the relay with the larger buffers.
     pub async fn drain(&self, rows: usize) -> Run {
+        self.drain_within(rows, MAX_DURATION).await
+    }
+
+    /// Like [`drain`](Self::drain), but measures for up to `limit`.
+    pub async fn drain_within(&self, rows: usize, limit: Duration) -> Run {
         let start = self.read(0).await;
         self.wait_for(1).await;
         let startup = start.at.elapsed();
@@ -103,7 +147,7 @@ impl<'a, S: Store, D: Destination> Meter<'a, S, D> {
             println!("warning: the first event took {startup:.1?}");
         }
 
-        let end = self.read_at(rows, MAX_DURATION).await;
+        let end = self.read_at(rows, limit).await;
         self.between(&start, &end)
     }
 

@@ -18,7 +18,7 @@ use crate::{
     env_text,
     progress::Progress,
     sidecar::Launch,
-    store::{BATCH_SIZE, Db, Store, Usage, database_name},
+    store::{BATCH_SIZE, Db, Store, TenantStore, Usage, database_name},
     workload::{Event, Keys},
 };
 
@@ -101,6 +101,32 @@ impl Store for Mongo {
     }
 }
 
+impl TenantStore for Mongo {
+    /// One for each collection and each index.
+    const FILES_PER_TENANT: usize = 13;
+
+    async fn create_home(&self, launch: &Launch) -> MongoDb {
+        let home = self.create_conventional_db::<Queue>().await;
+        home.rows().drop().await.expect("the outbox is dropped");
+        home.create_groups(launch).await;
+        home
+    }
+
+    async fn create_tenant(home: &MongoDb, launch: &Launch, name: &str) -> MongoDb {
+        let tenant = MongoDb {
+            database: home.database.client().database(name),
+            format: RowFormat::Plain,
+            ..home.clone()
+        };
+
+        let orders = tenant.orders();
+        let creation = tenant.database.create_collection(orders.name());
+        creation.await.expect("the tenant is created");
+        launch.init(&home.url, &[tenant.rows().name()]).await;
+        tenant
+    }
+}
+
 /// Returns the integer at `path`, whatever its width.
 pub fn integer(document: &Document, path: &[&str]) -> i64 {
     match (document.get(path[0]), &path[1..]) {
@@ -153,11 +179,7 @@ impl<D: Destination> MongoDb<D> {
     /// Turns the empty conventional outbox into one of ours.
     pub async fn init(mut self, launch: &Launch) -> Self {
         launch.init(&self.url, &[self.rows().name()]).await;
-        // An existing group spares the sidecar the wait for the leases of a lost one.
-        let store = test_support::Store::Mongo(self.database.clone());
-        for sink in launch.sink_names() {
-            store.create_groups(&[sink]).await;
-        }
+        self.create_groups(launch).await;
         // Discovery skips an outbox until it contains a row.
         self.rows().insert_one(published(row())).await.unwrap();
         self.format = if launch.needs_numbering() {
@@ -166,6 +188,14 @@ impl<D: Destination> MongoDb<D> {
             RowFormat::Plain
         };
         self
+    }
+
+    /// An existing group spares the sidecar the wait for the leases of a lost one.
+    async fn create_groups(&self, launch: &Launch) {
+        let store = test_support::Store::Mongo(self.database.clone());
+        for sink in launch.sink_names() {
+            store.create_groups(&[sink]).await;
+        }
     }
 
     pub fn component(&self) -> Component {

@@ -12,7 +12,7 @@ use crate::{
     destination::{Destination, Message},
     progress::Progress,
     sidecar::Launch,
-    store::{BATCH_SIZE, Db, Store, Usage, database_name},
+    store::{BATCH_SIZE, Db, Store, TenantStore, Usage, database_name},
     workload::{Event, Keys},
 };
 use pollers::Poller;
@@ -37,6 +37,8 @@ const CREATE_GROUP: &str = r#"INSERT INTO outbox_meta (kind, name, body) VALUES 
       "epoch": {"number": {"$numberLong": "1"}, "nonce": "x"}}')"#;
 
 const INSERT: &str = "INSERT INTO outbox (name, msg_key, payload) VALUES ($1, $2, $3::json)";
+
+const INSERT_ORDER: &str = "INSERT INTO orders (customer, total) VALUES ($1, $2)";
 
 const USAGE: &str = "SELECT
     (SELECT coalesce(sum(calls), 0) FROM pg_stat_statements
@@ -79,6 +81,7 @@ impl Postgres {
             pool: PgPool::connect_lazy_with(options.options(planner)),
             destination: D::create(format!("{}.orders", database.name)).await,
             database,
+            schema: None,
         }
     }
 
@@ -165,18 +168,60 @@ impl Store for Postgres {
     }
 }
 
+impl TenantStore for Postgres {
+    /// A backend closes files as it nears its limit.
+    const FILES_PER_TENANT: usize = 0;
+
+    async fn create_home(&self, launch: &Launch) -> PostgresDb {
+        let home = self.create_empty_db::<Queue>().await;
+        let sinks: Vec<_> = launch.sink_names().collect();
+        let store = test_support::Store::Sql(home.database.clone());
+        store.create_groups(&sinks).await;
+        home
+    }
+
+    async fn create_tenant(home: &PostgresDb, launch: &Launch, name: &str) -> PostgresDb {
+        let tenant = PostgresDb {
+            schema: Some(name.to_owned()),
+            ..home.clone()
+        };
+
+        home.database
+            .execute(&format!("CREATE SCHEMA {name}"))
+            .await;
+        home.database
+            .execute(&tenant.qualify(CREATE_ORDERS, "orders"))
+            .await;
+        let component = home.destination.component();
+        launch
+            .init(home.url(), &["outbox", "--name", component])
+            .await;
+        tenant
+    }
+}
+
 #[derive(Clone)]
 pub struct PostgresDb<D = Queue> {
     database: TestDatabase,
     pub pool: PgPool,
     destination: D,
+    /// The schema of a tenant.
+    schema: Option<String>,
 }
 
 impl<D> PostgresDb<D> {
+    /// Makes `statement` refer to the tenant's `table`, if this is a tenant.
+    fn qualify(&self, statement: &str, table: &str) -> String {
+        match &self.schema {
+            Some(schema) => statement.replace(table, &format!("{schema}.{table}")),
+            None => statement.to_owned(),
+        }
+    }
+
     /// Begins a transaction, and inserts the business row for `event`.
     pub async fn begin(&self, event: &Event) -> Transaction<'static, Driver> {
         let mut tx = self.pool.begin().await.unwrap();
-        let insert = sqlx::query("INSERT INTO orders (customer, total) VALUES ($1, $2)");
+        let insert = sqlx::query(AssertSqlSafe(self.qualify(INSERT_ORDER, "orders")));
         let order = &event.order;
         let insert = insert.bind(&order.customer.email).bind(order.total);
         insert.execute(&mut *tx).await.unwrap();
@@ -236,20 +281,22 @@ impl<D: Destination> Db for PostgresDb<D> {
         // Within one transaction, each increment of a key's counter visits all its earlier versions.
         // Committing each batch keeps the cost of a hot key linear.
         for events in keys.batches(count, BATCH_SIZE) {
-            let query = sqlx::query(insert)
+            let query = sqlx::query(AssertSqlSafe(self.qualify(insert, "outbox")))
                 .bind(Vec::from_iter(events.iter().map(|event| event.name)))
                 .bind(Vec::from_iter(events.iter().map(|event| &*event.key)))
                 .bind(Vec::from_iter(events.iter().map(Event::json)));
             query.execute(&self.pool).await.unwrap();
         }
         // Keeps the maintenance of these writes from competing with a drain.
-        self.database.execute("VACUUM ANALYZE outbox").await;
+        let vacuum = self.qualify("VACUUM ANALYZE outbox", "outbox");
+        self.database.execute(&vacuum).await;
         self.database.execute("CHECKPOINT").await;
     }
 
     async fn write(&self, event: &Event) {
         let mut tx = self.begin(event).await;
-        let insert = sqlx::query(INSERT).bind(event.name).bind(&event.key);
+        let insert = AssertSqlSafe(self.qualify(INSERT, "outbox"));
+        let insert = sqlx::query(insert).bind(event.name).bind(&event.key);
         insert.bind(event.json()).execute(&mut *tx).await.unwrap();
         tx.commit().await.unwrap();
     }

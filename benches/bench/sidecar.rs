@@ -1,6 +1,7 @@
 //! Runs the sidecar binary as a child process.
 
 use std::{
+    collections::HashSet,
     fs,
     io::{BufRead, BufReader},
     path::PathBuf,
@@ -278,7 +279,7 @@ impl Sidecar {
         .await
     }
 
-    fn assert_running(&self) {
+    pub fn assert_running(&self) {
         assert!(!self.reader.is_finished(), "the sidecar has exited");
     }
 
@@ -293,6 +294,29 @@ impl Sidecar {
     /// Returns the current resident memory in MiB.
     pub fn memory(&self) -> f64 {
         memory(self.pid()) as f64 / 1024.0
+    }
+
+    /// Returns the number of its IPv4 connections to `port`. See proc(5).
+    pub fn connections_to(&self, port: u16) -> usize {
+        let pid = self.pid();
+        let files = fs::read_dir(format!("/proc/{pid}/fd")).expect("a running process");
+        // A file may have been closed since it was listed.
+        let targets: HashSet<PathBuf> = files
+            .filter_map(|file| fs::read_link(file.ok()?.path()).ok())
+            .collect();
+
+        let sockets = fs::read_to_string(format!("/proc/{pid}/net/tcp")).expect("a socket table");
+        let suffix = format!(":{port:04X}");
+        sockets
+            .lines()
+            .filter_map(|line| {
+                let mut fields = line.split_whitespace();
+                let remote_address = fields.nth(2)?;
+                let inode = fields.nth(6)?;
+                remote_address.ends_with(&suffix).then_some(inode)
+            })
+            .filter(|inode| targets.contains(&PathBuf::from(format!("socket:[{inode}]"))))
+            .count()
     }
 
     /// Sends `SIGTERM` and waits for the process to exit.

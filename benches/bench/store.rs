@@ -56,6 +56,19 @@ pub trait Store: Sized {
     async fn debezium_settings<D: Destination>(&self, db: &Self::Db<D>) -> Vec<String>;
 }
 
+/// A server on which one sidecar can serve many tenants.
+pub trait TenantStore: Store {
+    /// How many files the server keeps open for each tenant.
+    const FILES_PER_TENANT: usize;
+
+    /// Creates a database without an outbox, whose queue receives the events of its tenants.
+    async fn create_home(&self, launch: &Launch) -> Self::Db<Queue>;
+
+    /// Creates the database or schema `name`, with an outbox. It shares the connections and the
+    /// queue of `home`. `launch` must select that tenant.
+    async fn create_tenant(home: &Self::Db<Queue>, launch: &Launch, name: &str) -> Self::Db<Queue>;
+}
+
 /// A database with business rows and an outbox, and the destination of its events.
 pub trait Db: Sized {
     type Destination: Destination;
