@@ -13,9 +13,10 @@ use toa_outbox::{Component, Settings, SqlOutbox};
 use crate::snapshot::{assert_surface, prefixed};
 
 /// The labels that have a fixed set of values, each with its metric.
-const ENUM_LABELS: [(&str, &str); 2] = [
+const ENUM_LABELS: [(&str, &str); 3] = [
     ("toa_outbox_failed_total", "kind"),
     ("toa_outbox_sink_state", "state"),
+    ("toa_outbox_tenants", "state"),
 ];
 
 const ISSUE_SOURCE: &str = include_str!("../../crates/core/src/model/issue.rs");
@@ -121,11 +122,12 @@ async fn wait_exported(sidecar: &Sidecar, names: &[&str]) -> String {
     .await
 }
 
-/// Some metrics exist only with a change stream, RabbitMQ, a cursor or a failing sink.
+/// Some metrics exist only with a change stream, RabbitMQ, a cursor, a failing sink or tenants.
 #[store_test(mongodb)]
 async fn labels() {
     let declared = declared_metrics().await;
-    let names: Vec<_> = declared.keys().map(String::as_str).collect();
+    let names = declared.keys().map(String::as_str);
+    let (of_tenants, names): (Vec<_>, Vec<_>) = names.partition(|name| name.contains("tenant"));
 
     let mut fixture = Fixture::new().await.with_broker().await;
     fixture.add_sink("ordered", "order = 'commit'");
@@ -148,7 +150,10 @@ async fn labels() {
     wait_exported(&sidecar, &["toa_outbox_change_stream_reconnects_total"]).await;
     proxy.restore();
 
-    let scrape = wait_exported(&sidecar, &names).await;
+    let mut scrape = wait_exported(&sidecar, &names).await;
+    let home = Fixture::empty().await.with_tenants().with_sink("hook", "");
+    scrape += &wait_exported(&home.start().ready().await, &of_tenants).await;
+
     let series: BTreeSet<_> = scrape
         .lines()
         // The `process_*` metrics are a standard, and depend on the operating system.
