@@ -143,6 +143,21 @@ impl Outboxes {
             .map_err(|problem| invalid_arg(argument, value, problem))
     }
 
+    /// Returns `true` if the database is a home, and only its tenants have outboxes.
+    pub(crate) fn are_in_tenants(&self, config: &Config) -> bool {
+        let is_home = config.process.tenants.is_some() && self.database.tenancy().is_none();
+        is_home && self.handles.is_empty() && self.skipped.is_empty()
+    }
+
+    /// Fails if a command for rows needs the `argument` that selects a tenant.
+    pub(crate) fn require_tenant(&self, config: &Config, argument: &str) -> Result<()> {
+        if self.are_in_tenants(config) {
+            let remedy = format!("the events are in the tenants' databases; pass {argument}");
+            return Err(Error::setting(argument, "not set", "", remedy));
+        }
+        Ok(())
+    }
+
     pub(crate) fn operator(&self) -> Operator<'_> {
         Operator {
             database: &self.database,
@@ -187,8 +202,8 @@ impl Outboxes {
         }
 
         // If `--outbox` selected only some outboxes, a setting that looks unused may apply to one
-        // that was left out.
-        if self.is_filtered {
+        // that was left out, as it may to those of tenants.
+        if self.is_filtered || self.are_in_tenants(config) {
             return;
         }
 

@@ -25,6 +25,7 @@ use toa_outbox_relay::{
         preview::Rendered, replay::SelectedDeadLetter, rows::Page,
     },
     health::{Observations, probe::Probe},
+    tenants::overview::Overview,
 };
 
 /// The bytes of the HMAC that a mask shows.
@@ -219,6 +220,20 @@ impl Conceal for Observations {
         let bound = self.sinks.iter_mut().map(|sink| &mut sink.paused);
         let configured = self.configured.iter_mut().map(|sink| &mut sink.paused);
         for pause in bound.chain(configured).flatten() {
+            pause.reason.conceal();
+        }
+    }
+}
+
+impl Conceal for Overview {
+    fn conceal(&mut self) {
+        for tenant in &mut self.tenants {
+            tenant.problem.conceal();
+        }
+        for issue in &mut self.issues {
+            issue.cause = mask_cause(&issue.cause);
+        }
+        for pause in self.sinks.iter_mut().filter_map(|it| it.paused.as_mut()) {
             pause.reason.conceal();
         }
     }

@@ -22,6 +22,7 @@ mod proxy;
 mod screenshots;
 mod search;
 mod states;
+mod tenants;
 mod terminal;
 mod timeline;
 

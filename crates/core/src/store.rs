@@ -20,7 +20,6 @@ pub mod migration;
 pub(crate) mod scan;
 pub(crate) mod schema;
 pub mod state;
-pub mod tenants;
 
 use std::{sync::Arc, time::Duration};
 
@@ -44,7 +43,7 @@ use inspect::Inspector;
 
 pub use database::{
     ConnectError, ConnectOptions, Database, DatabaseRef, KnownSchema, MONGODB, NewRows, RelayGuard,
-    RelayRole, SampledContents, StoreOptions, open_store,
+    RelayRole, SampledContents, StoreOptions, open_store, tenants,
 };
 pub use fetched::{
     Defect, Fetched, Malformed, ReadLimit, RowBatch, RowCursor, fetched_ref, is_toa_managed,

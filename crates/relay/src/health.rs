@@ -36,6 +36,7 @@ use toa_outbox_core::{
     store::check::CommitStall,
 };
 
+use crate::registry::Inheritance;
 use outbox::ObservedOutbox;
 use sink::{ConfiguredSink, SinkStatus};
 
@@ -59,6 +60,8 @@ pub struct Observations {
     pub configured: Vec<ConfiguredSink>,
     pub probes: Vec<probe::Probe>,
     pub instance: Option<instance::Instance>,
+    /// Set if the database is one of the `tenants`.
+    pub tenant: Option<Inheritance>,
 }
 
 #[derive(Default)]
@@ -68,6 +71,7 @@ pub struct Report {
     pub passed: Vec<Passed>,
     pub sinks: Vec<SinkHealth>,
     pub unbound: Vec<UnboundSink>,
+    pub(crate) tenant: Option<Inheritance>,
 }
 
 /// Something that was examined and is in order.
@@ -111,6 +115,11 @@ pub fn assess(observed: Observations) -> Report {
     }
     for sink in &observed.configured {
         sink.assess(&observed, &mut report);
+    }
+
+    if let Some(tenant) = &observed.tenant {
+        report.issues.iter_mut().for_each(|it| tenant.adapt(it));
+        report.tenant = Some(tenant.clone());
     }
 
     // Most severe first. Within a severity, a missing relay goes before the other issues.

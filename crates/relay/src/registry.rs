@@ -57,11 +57,12 @@ use toa_outbox_core::{
 use records::{Lossless, OutboxRecord, SinkControls, StoredRoute, StoredSink, StreakRecord};
 
 pub(crate) use consumers::ConsumerHistory;
-pub(crate) use health::{ISSUE_TTL, issue::ReportedIssue};
+pub(crate) use health::ISSUE_TTL;
 pub use manifest::Author;
 pub use records::RegistrationId;
 pub(crate) use snapshot::{Registration, RemovedRegistration};
 pub use snapshot::{RegistrySnapshot, SinkRecord};
+pub(crate) use snapshot::{inheritance::Inheritance, issue::ReportedIssue};
 
 /// The time after which a route's removal has taken effect everywhere: older registry snapshots
 /// are stale, and updates based on them have finished.

@@ -4,12 +4,19 @@ use std::process::ExitCode;
 
 use clap::builder::styling::AnsiColor;
 use serde_json::json;
-use toa_outbox_core::model::issue::IssueKind;
+use toa_outbox_core::{
+    model::issue::{Issue, IssueKind, Severity},
+    telemetry::command::CliCommand,
+};
 use toa_outbox_relay::{
     admin::causes::find_causes,
     health::{
         Passed, Report, assess,
         probe::{Probe, StartupFailure},
+    },
+    tenants::{
+        directory::Directory,
+        overview::{Overview, TenantSummary},
     },
 };
 
@@ -44,7 +51,11 @@ pub(super) async fn run(target: &Target, options: &Options) -> CliResult {
         failures,
     });
     let failed_deliveries = inspection.failed_deliveries().await;
-    let report = assess(inspection.observed);
+    let is_reachable = inspection.is_reachable;
+    let mut report = assess(inspection.observed);
+    if let Some(directory) = config.directory(&database)?.filter(|_| is_reachable) {
+        check_tenants(&directory, &mut report).await;
+    }
     let causes = find_causes(&report, &failed_deliveries);
 
     // Ignore a closed pipe, so that the exit code still reflects the check.
@@ -68,6 +79,59 @@ pub(super) async fn run(target: &Target, options: &Options) -> CliResult {
         return Err(CliError::Reported(ExitCode::FAILURE));
     }
     Ok(())
+}
+
+/// Adds what keeps a relay from finding the tenants, and the problems of each.
+async fn check_tenants(directory: &Directory, report: &mut Report) {
+    let issue = |severity, subject: &str, cause: String, remedy: &str| {
+        Issue::new(IssueKind::Unobservable, severity, subject, cause, remedy)
+    };
+    let privileges = "give the relay the privileges in docs/guides/tenants-migration.md";
+
+    if let Err(error) = directory.check_hints().await {
+        let cause = format!("every tenant has to be polled: {error}");
+        report
+            .issues
+            .push(issue(Severity::Warning, "tenants", cause, privileges));
+    }
+    let overview = match Overview::load(directory).await {
+        Ok(overview) => overview,
+        Err(error) => {
+            report.issues.push(issue(
+                Severity::Error,
+                "tenants",
+                error.to_string(),
+                privileges,
+            ));
+            return;
+        }
+    };
+
+    if overview.tenants.is_empty() {
+        let cause = "none exists, or this account may see none".to_owned();
+        let remedy = "unless that is expected, correct the patterns in `tenants`";
+        report
+            .issues
+            .push(issue(Severity::Warning, "tenants", cause, remedy));
+    } else {
+        report.passed.push(Passed {
+            subject: "tenants".into(),
+            message: format!("found {}", overview.tenants.len()),
+        });
+    }
+    for TenantSummary {
+        tenant, problem, ..
+    } in overview.tenants
+    {
+        if let Some(problem) = problem {
+            let check = CliCommand::new("check").option("--tenant", &tenant);
+            let subject = format!("tenant {tenant}");
+            let remedy = format!("run `{check}` for details");
+            report
+                .issues
+                .push(issue(Severity::Warning, &subject, problem, &remedy));
+        }
+    }
 }
 
 fn conclusion(report: &Report, tally: &str) -> String {

@@ -12,7 +12,7 @@ use super::{
     run::{SignInLink, bind, describe_console},
     signals::{SighupListener, Signals},
 };
-use crate::app::{console::Console, server};
+use crate::app::{console::Site, server};
 
 /// One above the sidecar's usual port, so that both can run on the same host.
 const DEFAULT_ADDRESS: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 9465);
@@ -37,7 +37,7 @@ pub(super) async fn run(options: &Options) -> CliResult {
         link.print(address);
     }
 
-    let router = Console::new(&database, config.into(), address.port()).router();
+    let router = Site::new(&database, config.into(), address.port())?.router();
     tokio::select! {
         () = server::serve(listener, router, CancellationToken::new()) => Ok(()),
         () = signals.next() => Ok(()),

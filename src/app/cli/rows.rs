@@ -25,7 +25,9 @@ use super::{
     output::{Column, Output, or_dash},
     target::Target,
 };
+use crate::app::config::Config;
 use crate::app::{config::mask_uris, outboxes::Outboxes, timeline};
+use toa_outbox_relay::admin::lookup::find_tenant;
 
 /// The row selection that `list`, `replay` and `discard` share.
 #[derive(Args)]
@@ -57,8 +59,8 @@ const ROW_COLUMNS: [Column<RowMatch>; 7] = [
 const WIDTHS: [usize; 7] = [36, 20, 4, 34, 16, 24, 0];
 
 /// Opens the selected outboxes, and names those whose rows will be missing from the output.
-async fn open(target: &Target, options: &Options) -> Result<Outboxes> {
-    let (_, outboxes) = target.open(options).await?;
+async fn open(target: &Target, config: Config) -> Result<Outboxes> {
+    let (_, outboxes) = target.open_with(config).await?;
     for (name, reason) in outboxes
         .skipped
         .iter()
@@ -75,7 +77,7 @@ pub(super) async fn list(
 ) -> CliResult {
     filter.limit.get_or_insert(DEFAULT_LIMIT);
     let filter = &RowQuery::from(filter);
-    let outboxes = open(&target, options).await?;
+    let outboxes = open(&target, options.load_config()?).await?;
 
     let print = async {
         let mut rows = Listing::open(outboxes.operator(), filter).await?;
@@ -170,7 +172,12 @@ fn format_undelivered(item: &RowMatch) -> String {
 }
 
 pub(super) async fn show(id: &str, target: &Target, options: &Options) -> CliResult {
-    let outboxes = open(target, options).await?;
+    let mut config = options.load_config()?;
+    if let (Some(patterns), None) = (&config.process.tenants, &config.process.tenant) {
+        config.process.tenant = find_tenant(patterns, id);
+    }
+
+    let outboxes = open(target, config).await?;
     let rows = row_details(outboxes.operator(), id).await?;
     if rows.is_empty() {
         return Err(CliError::Failed(format!(

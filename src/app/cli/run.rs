@@ -25,7 +25,7 @@ use super::{
 use crate::app::{
     config::Config,
     connect::url_kind,
-    console::Console,
+    console::Site,
     health::{self, Health, ping_loop},
     sidecar::{Connections, Sidecar, outlast_outage},
     telemetry::{prometheus, traces},
@@ -276,7 +276,7 @@ fn prepare_http(config: &Config, listener: Option<TcpListener>) -> Result<Option
 /// Returns the console's routes, once the name in a `mongodb+srv` URL resolves.
 async fn open_console(config: &Arc<Config>, port: u16) -> Result<Router> {
     let database = outlast_outage(drop, async || config.connect_fail_fast().await).await?;
-    Ok(Console::new(&database, config.clone(), port).router())
+    Ok(Site::new(&database, config.clone(), port)?.router())
 }
 
 /// Says where to open the console that listens on `address`.

@@ -134,7 +134,10 @@ async fn pause(name: &str, reason: &str, may_be_new: bool, options: &Options) ->
     } else {
         format!("already paused: {reason}")
     };
-    let resume = pause.resume_command(name);
+    let mut resume = pause.resume_command(name);
+    if let Some(tenancy) = database.tenancy() {
+        resume = resume.option("--tenant", &tenancy.tenant);
+    }
     let text = format!("{name}: {status}; to resume it: {resume}");
     Ok(Output::best_effort(options.json).print(&document, text)?)
 }
@@ -156,8 +159,10 @@ async fn resume(name: &str, circuit: &str, limits: &ActionLimits, options: &Opti
     };
 
     let actor = actor();
+    let tenants = config.directory(&outboxes.database)?;
     let action = sinks::resume(
         outboxes.operator(),
+        tenants.as_ref(),
         name,
         circuit,
         limits,
@@ -183,8 +188,10 @@ async fn resume(name: &str, circuit: &str, limits: &ActionLimits, options: &Opti
 }
 
 async fn forget(name: &str, partitions: &[String], options: &Options) -> CliResult {
-    let database = options.load_config()?.connect().await?;
-    sinks::forget(&database, name, partitions, &actor()).await?;
+    let config = options.load_config()?;
+    let database = config.connect().await?;
+    let tenants = config.directory(&database)?;
+    sinks::forget(&database, tenants.as_ref(), name, partitions, &actor()).await?;
 
     let document = json!({ "sink": name, "forgotten": partitions, "done": true });
     let text = format!(

@@ -56,6 +56,7 @@ impl Tail {
         mut output: Output,
     ) -> CliResult {
         let outboxes = Outboxes::find(database, config, &self.target.names).await?;
+        outboxes.require_tenant(config, "--tenant")?;
         // If neither the configuration nor `--outbox` names any, also follow future outboxes.
         let watch_all = config.components.is_empty() && !self.target.is_filtered();
 

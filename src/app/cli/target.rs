@@ -1,7 +1,7 @@
 //! The `--outbox` option.
 
 use clap::Args;
-use toa_outbox_core::error::{Error, Result};
+use toa_outbox_core::error::Result;
 use toa_outbox_relay::registry::Registry;
 
 use super::options::Options;
@@ -19,18 +19,18 @@ impl Target {
     /// Loads the configuration and opens the selected outboxes. Fails if the database has neither
     /// an outbox nor a registered sink, since that usually means the wrong database.
     pub(super) async fn open(&self, options: &Options) -> Result<(Config, Outboxes)> {
-        let config = options.load_config()?;
+        self.open_with(options.load_config()?).await
+    }
+
+    pub(super) async fn open_with(&self, config: Config) -> Result<(Config, Outboxes)> {
         let database = &config.connect().await?;
         let mut outboxes = Outboxes::find(database, &config, &self.names).await?;
         if outboxes.handles.is_empty() {
             outboxes.find_undiscoverable().await?;
         }
 
+        outboxes.require_tenant(&config, "--tenant")?;
         let has_outbox = !outboxes.handles.is_empty() || !outboxes.skipped.is_empty();
-        if !has_outbox && config.directory(database)?.is_some() {
-            let remedy = "the events are in the tenants' databases; pass --tenant";
-            return Err(Error::setting("--tenant", "not set", "", remedy));
-        }
 
         let registry = Registry::new(database);
         if has_outbox || !registry.load_optional().await?.sink_names().is_empty() {

@@ -71,7 +71,7 @@ impl Config {
             let problem = "the patterns in `tenants` do not select it";
             return Err(self.layer.error("tenant", tenant.as_str(), problem));
         }
-        if !self.process.may_create && !directory.list().await?.tenants.contains(tenant) {
+        if !self.process.may_create && directory.find(tenant.as_str()).await?.is_none() {
             let problem = "it does not exist; `toa-outbox status --all` lists the tenants";
             return Err(self.layer.error("tenant", tenant.as_str(), problem));
         }

@@ -94,7 +94,7 @@ impl View for ActionLog {
                     @if let Some(last) = last {
                         (button(&url("/actions", [("before", last.id.as_str())]), "Older actions"))
                     }
-                    (button("/", "Back to overview"))
+                    (button(&url("/", []), "Back to overview"))
                 }
             }
         }

@@ -26,7 +26,7 @@ use tokio::{sync::OnceCell, time::timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    Console,
+    Console, Site,
     auth::Session,
     form::{Fields, url},
     perform::{describe, perform},
@@ -89,7 +89,7 @@ impl From<Error> for Refusal {
 
 /// Starts an action, or stops the one whose id is in the `stop` field.
 pub(super) async fn handle_action(
-    State(console): State<Arc<Console>>,
+    State(site): State<Arc<Site>>,
     session: Session,
     uri: Uri,
     headers: HeaderMap,
@@ -119,11 +119,14 @@ pub(super) async fn handle_action(
     }
 
     // A browser abandons a request when the button is clicked again, which must not cancel it.
-    let task = tokio::spawn(submit(console.clone(), client, user, fields.clone()));
+    let task = tokio::spawn(submit(site.clone(), client, user, fields.clone()));
     match task.await {
-        Ok(Ok(id)) if client == Client::Api => json_response(&json!({ "id": id })),
-        Ok(Ok(id)) => Redirect::to(&url("/actions", [("id", id.as_str())])).into_response(),
-        Ok(Err(Refusal::Review)) => page_handler::<Review>(State(console), session, fields)
+        Ok(Ok((_, id))) if client == Client::Api => json_response(&json!({ "id": id })),
+        Ok(Ok((console, id))) => {
+            let entry = site.render(&console, || url("/actions", [("id", id.as_str())]));
+            Redirect::to(&entry).into_response()
+        }
+        Ok(Err(Refusal::Review)) => page_handler::<Review>(State(site), session, fields)
             .await
             .into_response(),
         Ok(Err(Refusal::Error(error))) => fail(error.into()),
@@ -134,17 +137,21 @@ pub(super) async fn handle_action(
     }
 }
 
-/// Returns the id of the action that `fields` start or stop, or have started before.
+/// Returns the id of the action that `fields` start or stop, or have started before, with the
+/// console whose audit log has it.
 async fn submit(
-    console: Arc<Console>,
+    site: Arc<Site>,
     client: Client,
     user: String,
     fields: Fields,
-) -> Result<String, Refusal> {
+) -> Result<(Arc<Console>, String), Refusal> {
+    let params = digest(fields.url("").as_bytes());
+    let (console, fields) = site.select(&fields).await?;
+
     if let Some(id) = parse_stop(&fields)? {
         console.audit_log.request_stop(&id, &user).await?;
         tracing::info!(user, id, "console action asked to stop");
-        return Ok(id);
+        return Ok((console, id));
     }
 
     let request = ActionRequest::parse(&fields, console.privacy.show_payloads)?;
@@ -153,11 +160,10 @@ async fn submit(
             let expected = format!("expected at most {MAX_REQUEST_ID_LEN} bytes");
             return Err(invalid_arg("request_id", "", expected).into());
         }
-        Some(id) => console.submissions.entry(&user, id),
+        Some(id) => site.submissions.entry(&user, id),
         None => Started::default(),
     };
 
-    let params = digest(fields.url("").as_bytes());
     let first = started.get_or_try_init(|| async {
         if client == Client::Browser && Review::objects_to(&console, &fields).await? {
             return Err(Refusal::Review);
@@ -172,13 +178,13 @@ async fn submit(
              reload the page, or use a new id"
         ))));
     }
-    Ok(id.clone())
+    Ok((console, id.clone()))
 }
 
 /// Records the action in the audit log, then spawns it. Returns its id.
 async fn start(console: &Arc<Console>, user: &str, mut request: ActionRequest) -> Result<String> {
     if let ActionRequest::Rows(mut rows) = request {
-        rows.search = rows.search.resolve(&*console.outboxes().await?)?;
+        rows.search = rows.search.resolve(&*console.outboxes_with_rows().await?)?;
         request = ActionRequest::Rows(rows);
     }
 
@@ -197,14 +203,14 @@ async fn start(console: &Arc<Console>, user: &str, mut request: ActionRequest) -
         tracing::info!(
             user = &*actor.name,
             id = audit.id(),
+            tenant = console.database.tenancy().map(|it| it.tenant.as_str()),
             kind = request.kind().as_str(),
             affected = result.affected,
             outcome = result.outcome,
             "console action finished"
         );
 
-        // The next page must show the effect of the action.
-        console.status.invalidate().await;
+        console.invalidate().await;
         audit.finish(result).await;
     });
     // The task keeps running after the timeout.

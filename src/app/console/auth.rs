@@ -34,8 +34,8 @@ use maud::{Markup, html};
 use toa_outbox_core::util::lock::lock;
 
 use super::{
-    Console,
-    form::{Fields, hidden_inputs, url},
+    Site,
+    form::{Fields, hidden_inputs, tenant_input, url},
     response::{HttpError, layout},
 };
 use crate::app::config::Token;
@@ -125,6 +125,7 @@ impl Session {
             input type="hidden" name="csrf_token" value=[token];
             // However often the form is submitted, it starts one action.
             input type="hidden" name="request_id" value=(hex::encode(rand::random::<[u8; 16]>()));
+            (tenant_input())
             (hidden_inputs(fields))
         }
     }
@@ -306,18 +307,15 @@ fn referer_path(headers: &HeaderMap, login: Option<&Login>) -> Option<String> {
     is_returnable.then(|| path.to_owned())
 }
 
-impl FromRequestParts<Arc<Console>> for Session {
+impl FromRequestParts<Arc<Site>> for Session {
     type Rejection = Response;
 
-    async fn from_request_parts(
-        parts: &mut Parts,
-        console: &Arc<Console>,
-    ) -> Result<Self, Response> {
-        let ConnectInfo(peer) = ConnectInfo::<SocketAddr>::from_request_parts(parts, console)
+    async fn from_request_parts(parts: &mut Parts, site: &Arc<Site>) -> Result<Self, Response> {
+        let ConnectInfo(peer) = ConnectInfo::<SocketAddr>::from_request_parts(parts, site)
             .await
             .map_err(IntoResponse::into_response)?;
 
-        match console.auth.authenticate(&parts.headers, peer.ip()) {
+        match site.auth.authenticate(&parts.headers, peer.ip()) {
             Ok(session) => Ok(Session {
                 referer: referer_path(&parts.headers, session.login.as_deref()),
                 ..session
@@ -349,11 +347,11 @@ fn demand_sign_in(request: &Parts) -> Response {
 }
 
 pub(super) async fn login_form(
-    State(console): State<Arc<Console>>,
+    State(site): State<Arc<Site>>,
     headers: HeaderMap,
     fields: Fields,
 ) -> Response {
-    render_login(&console.auth, &headers, &fields, None)
+    render_login(&site.auth, &headers, &fields, None)
 }
 
 fn render_login(
@@ -405,12 +403,12 @@ fn render_login(
 
 /// Handles the sign-in form: checks the token, sets the cookie and redirects to the `next` page.
 pub(super) async fn login(
-    State(console): State<Arc<Console>>,
+    State(site): State<Arc<Site>>,
     ConnectInfo(peer): ConnectInfo<SocketAddr>,
     headers: HeaderMap,
     fields: Fields,
 ) -> Response {
-    let auth = &console.auth;
+    let auth = &site.auth;
     let refuse = |status, message| render_login(auth, &headers, &fields, Some((status, message)));
 
     // Failed sign-ins are throttled by IP address. Check the origin first, so that another site
@@ -441,8 +439,8 @@ pub(super) async fn login(
     ([(SET_COOKIE, cookie)], Redirect::to(target.unwrap_or("/"))).into_response()
 }
 
-pub(super) async fn logout(State(console): State<Arc<Console>>, headers: HeaderMap) -> Response {
-    let auth = &console.auth;
+pub(super) async fn logout(State(site): State<Arc<Site>>, headers: HeaderMap) -> Response {
+    let auth = &site.auth;
     let Some(login) = auth.find_login(&headers) else {
         return Redirect::to("/").into_response();
     };

@@ -54,6 +54,7 @@ impl View for Failures {
     const PAGE: &str = "/failures";
 
     async fn load(console: &Console, fields: &Fields) -> Result<Self> {
+        console.outboxes_with_rows().await?;
         fields.expect_only(&["after"])?;
         let after = fields.parse_field("after", str::parse)?;
         let status = console.status().await?;
@@ -100,7 +101,7 @@ fn pagination(page: &FailurePage<'_>) -> Markup {
             @if !page.failures.is_empty() {
                 span { "Causes " (page.offset + 1) " to " (page.offset + page.failures.len()) " of " (page.total) }
             }
-            @if page.offset > 0 { a href="/failures" { "First page" } }
+            @if page.offset > 0 { a href=(url("/failures", [])) { "First page" } }
             @if let Some(next) = &page.next {
                 a href=(url("/failures", [("after", next.as_str())])) rel="next" { "Next" }
             }

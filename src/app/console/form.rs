@@ -6,8 +6,14 @@ use axum::{
 };
 use form_urlencoded::Serializer;
 use maud::{Markup, html};
-use toa_outbox_core::error::Result;
+use toa_outbox_core::{error::Result, routing::tenant::Tenant};
 use toa_outbox_relay::admin::invalid_arg;
+
+pub(super) const TENANT_PARAM: &str = "tenant";
+
+tokio::task_local! {
+    static TENANT: Option<Tenant>;
+}
 
 /// Ordered name-value pairs. Names may repeat, and a pair with a blank value counts as absent.
 #[derive(Clone, Debug, Default)]
@@ -102,8 +108,29 @@ impl<'a> FromIterator<(&'a str, &'a str)> for Fields {
     }
 }
 
+/// Calls `render`, whose links and forms then select `tenant`.
+pub(super) fn with_tenant<T>(tenant: Option<Tenant>, render: impl FnOnce() -> T) -> T {
+    TENANT.sync_scope(tenant, render)
+}
+
+/// Returns the tenant of the page that is being rendered.
+pub(super) fn current_tenant() -> Option<Tenant> {
+    TENANT.try_get().ok().flatten()
+}
+
+/// Renders the input that keeps a form with the current tenant.
+pub(super) fn tenant_input() -> Markup {
+    let tenant = current_tenant();
+    hidden_inputs(tenant.iter().map(|it| (TENANT_PARAM, it.as_str())))
+}
+
+/// Returns the URL of a page of the [current tenant](current_tenant).
 pub(super) fn url<'a>(path: &str, fields: impl IntoIterator<Item = (&'a str, &'a str)>) -> String {
-    let query = Serializer::new(String::new()).extend_pairs(fields).finish();
+    let tenant = current_tenant();
+    let query = Serializer::new(String::new())
+        .extend_pairs(tenant.iter().map(|it| (TENANT_PARAM, it.as_str())))
+        .extend_pairs(fields)
+        .finish();
     if query.is_empty() {
         path.to_owned()
     } else {

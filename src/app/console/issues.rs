@@ -38,7 +38,7 @@ pub(super) fn render_issues(issues: &[&Issue]) -> Markup {
 }
 
 /// Renders text between backticks as `<code>`, and links the id in `row ID`.
-fn render_text(text: &str) -> Markup {
+pub(super) fn render_text(text: &str) -> Markup {
     let link_ids = |text: &str| {
         let parts = text.split_inclusive("row ").enumerate();
         html! {

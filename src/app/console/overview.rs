@@ -1,5 +1,8 @@
 //! The Overview page: the verdict, its causes, and how events flow.
 
+mod causes;
+mod chart;
+
 use std::{fmt::Display, sync::Arc};
 
 use maud::{Markup, html};
@@ -22,18 +25,20 @@ use toa_outbox_relay::{
 };
 
 use super::{
-    Console,
+    Console, TenantsOverview,
     auth::Session,
-    causes::render_causes,
-    chart::render_charts,
     form::{Fields, url},
-    sinks,
-    view::{View, badge, empty_state, format_count, format_number, table},
+    sinks, tenants,
+    view::{self, View, badge, empty_state, format_count, format_number, stat_tile, table},
 };
+use causes::render_causes;
+use chart::render_charts;
 
 pub(super) struct Overview {
     status: Arc<Status>,
     last_hour: Result<Arc<LastHour>>,
+    /// Set in a home, whose `status` covers only its own outboxes.
+    tenants: Option<Arc<TenantsOverview>>,
 }
 
 impl View for Overview {
@@ -43,11 +48,20 @@ impl View for Overview {
         fields.expect_only(&[])?;
         let status = console.status().await?;
         let last_hour = console.last_hour().await;
-        Ok(Self { status, last_hour })
+        let tenants = console.tenants_overview().await?;
+        Ok(Self {
+            status,
+            last_hour,
+            tenants,
+        })
     }
 
     fn refresh_secs(&self) -> Option<u32> {
-        Some(5)
+        Some(
+            self.tenants
+                .as_deref()
+                .map_or(5, sinks::summary::refresh_secs),
+        )
     }
 
     fn to_json(&self) -> impl Display {
@@ -60,7 +74,7 @@ impl View for Overview {
         let Shortlist { causes, omitted } = Shortlist::new(&causes);
         let causes: Vec<_> = causes.iter().map(|cause| cause.summarize(&[])).collect();
 
-        json!({
+        let mut json = json!({
             "causes": causes,
             "omittedCauses": omitted,
             "issues": self.status.health.issues,
@@ -68,21 +82,39 @@ impl View for Overview {
             "sinks": self.status.health.sinks,
             "unboundSinks": self.status.health.unbound,
             "lastHour": last_hour,
-        })
+        });
+        if let Some(overview) = &self.tenants {
+            json["tenants"] = tenants::to_json(overview);
+        }
+        json
     }
 
     fn heading(&self) -> Markup {
+        if let Some(overview) = &self.tenants {
+            return tenants::render_verdict(overview);
+        }
         let verdict = self.status.health.verdict();
-        let class = match verdict.severity {
-            Some(Severity::Error) => "bad",
-            Some(_) => "warn",
-            None => "good",
-        };
-
-        html! { h1 class={ "verdict " (class) } { (verdict.text) } }
+        view::verdict(&verdict.text, verdict.severity)
     }
 
     fn render(&self, session: &Session) -> Markup {
+        let Some(overview) = &self.tenants else {
+            return self.render_outboxes(session);
+        };
+        html! {
+            (tenants::render_overview(overview))
+            @if self.status.outboxes.is_empty() {
+                (render_charts(&self.last_hour))
+            } @else {
+                h2 { "The home's own events" }
+                (self.render_outboxes(session))
+            }
+        }
+    }
+}
+
+impl Overview {
+    fn render_outboxes(&self, session: &Session) -> Markup {
         let outboxes = &self.status.outboxes;
 
         html! {
@@ -137,20 +169,17 @@ fn stat_tiles(status: &Status) -> Markup {
         .map(|sink| (sink.dead, sink.dead_more))
         .chain(unregistered);
 
-    let tile = |href: &str, name: &str, value: String, issue: Option<IssueKind>| {
-        let is_bad = issue.is_some_and(has_issue);
-        html! {
-            a.stat-tile.bad[is_bad] href=(href) { span { (name) } strong { (value) } }
-        }
+    let tile = |href: String, name: &str, value: String, issue: Option<IssueKind>| {
+        let severity = issue.is_some_and(has_issue).then_some(Severity::Warning);
+        stat_tile(&href, name, &value, severity)
     };
-
     html! {
         div.stat-tiles {
             // A backlog is normal, so this tile is never highlighted.
-            (tile("/rows", "Backlog", format_sum(backlog), None))
-            (tile("/rows", "Oldest in backlog", oldest.map_or_else(|| "-".into(), format_secs), Some(IssueKind::Lagging)))
-            (tile("/failures", "Retrying", format_sum(retrying), Some(IssueKind::Retrying)))
-            (tile("/rows?state=dead", "Dead letters", format_sum(dead), Some(IssueKind::DeadLetters)))
+            (tile(url("/rows", []), "Backlog", format_sum(backlog), None))
+            (tile(url("/rows", []), "Oldest in backlog", oldest.map_or_else(|| "-".into(), format_secs), Some(IssueKind::Lagging)))
+            (tile(url("/failures", []), "Retrying", format_sum(retrying), Some(IssueKind::Retrying)))
+            (tile(url("/rows", [("state", "dead")]), "Dead letters", format_sum(dead), Some(IssueKind::DeadLetters)))
         }
     }
 }

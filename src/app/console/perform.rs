@@ -235,7 +235,16 @@ async fn resume_sink(
         ..outboxes.operator()
     };
 
-    let is_resumed = resume(operator, sink, circuit, limits, None, stop).await?;
+    let is_resumed = resume(
+        operator,
+        console.tenants.as_ref(),
+        sink,
+        circuit,
+        limits,
+        None,
+        stop,
+    )
+    .await?;
     Ok(if is_resumed {
         let outcome = "sink resumed; instances start delivering within a few seconds";
         AuditResult::new(1, outcome)

@@ -7,6 +7,7 @@ use serde_json::json;
 use toa_outbox_core::{
     error::Result,
     model::{retry::APPROVAL_THRESHOLD, row::Date},
+    routing::tenant::Tenant,
     store::inspect::StateFilter,
     util::text::{counted, plural},
 };
@@ -19,7 +20,7 @@ use toa_outbox_relay::{
             SelectedDeadLetter,
             subject::{deliveries_name, describe_selection},
         },
-        sinks::{sink_backlog, store_with_rows},
+        sinks::Source,
     },
     health::sink::{MAX_COUNT, is_truncated},
     registry::Registry,
@@ -28,7 +29,7 @@ use toa_outbox_relay::{
 use super::{
     Console,
     auth::Session,
-    form::Fields,
+    form::{Fields, url},
     perform::select,
     request::{ActionKind, ActionRequest, RowsRequest},
     search::Search,
@@ -53,6 +54,14 @@ pub(super) struct Review {
     request: ActionRequest,
     params: Fields,
     preview: Preview,
+    extent: Extent,
+}
+
+/// Whose rows an action applies to.
+enum Extent {
+    Database,
+    Tenant(Tenant),
+    AllTenants,
 }
 
 /// What an action would apply to now.
@@ -85,7 +94,14 @@ impl View for Review {
                 }
             }
         };
+        let is_for_sink = !matches!(request, ActionRequest::Rows(_));
+        let extent = match console.database.tenancy() {
+            Some(tenancy) => Extent::Tenant(tenancy.tenant.clone()),
+            None if is_for_sink && console.tenants.is_some() => Extent::AllTenants,
+            None => Extent::Database,
+        };
         Ok(Self {
+            extent,
             request,
             params: fields.clone(),
             preview,
@@ -127,7 +143,7 @@ impl View for Review {
                     // These two can release many messages, so offer safeguards such as a canary.
                     @if matches!(kind, ActionKind::Replay | ActionKind::Resume) { (self.limit_inputs()) }
                     button.primary.danger[kind == ActionKind::Discard] { (wording.button) }
-                    " " a.button href=(session.referer.as_deref().unwrap_or("/failures")) { "Cancel" }
+                    " " a.button href=(session.referer.clone().unwrap_or_else(|| self.origin())) { "Cancel" }
                 }
             } @else {
                 p { "This action requires a write token." }
@@ -152,7 +168,9 @@ async fn cut_off(console: &Console, mut request: Box<RowsRequest>) -> Result<Box
         request.search = request.search.before(Date(now + 1))?;
     }
 
-    request.search = request.search.resolve(&*console.outboxes().await?)?;
+    request.search = request
+        .search
+        .resolve(&*console.outboxes_with_rows().await?)?;
     Ok(request)
 }
 
@@ -179,12 +197,11 @@ async fn preview_backlog(console: &Console, sink: &str) -> Result<Preview> {
     let outboxes = console.outboxes().await?;
     let registry = load_registry(&console.database, &outboxes.handles).await?;
 
-    let mut count = 0;
-    for record in registry.sinks_named(sink) {
-        if let Some(store) = store_with_rows(&console.database, record).await? {
-            count += sink_backlog(&store, record).await?.rows;
-        }
-    }
+    let tenants = console.tenants.as_ref();
+    let mut sources = Source::find_all(sink, &console.database, &registry, tenants).await?;
+    sources.retain(|source| !source.has_own_pause);
+    let count = Source::backlog(&sources).await?.rows;
+
     Ok(Preview {
         count,
         truncated: is_truncated(count),
@@ -207,6 +224,11 @@ impl Review {
             return Ok(false);
         }
         Ok(Self::load(console, fields).await?.objection().is_some())
+    }
+
+    /// Returns the page that usually leads here.
+    fn origin(&self) -> String {
+        url(self.search().map_or("/sinks", |_| "/failures"), [])
     }
 
     fn is_submitted(&self) -> bool {
@@ -274,6 +296,11 @@ impl Review {
                 (StateFilter::Backlog, format!("sink {sink}"))
             }
         };
+        let subject = match &self.extent {
+            Extent::Database => subject,
+            Extent::Tenant(tenant) => format!("tenant {tenant}, {subject}"),
+            Extent::AllTenants => format!("all tenants, {subject}"),
+        };
         let [delivery, deliveries] = deliveries_name(state);
         let selected = counted(&number, delivery, deliveries);
         let rows = plural(&number, "backlog row");
@@ -330,9 +357,12 @@ impl Review {
         let asks_approval = ActionLimits::needs_approval(self.preview.count) || approval.is_some();
 
         html! {
-            label.checkbox {
-                input type="checkbox" name="canary" value="1" checked[has_canary];
-                " Send a canary first, and continue only if it is delivered"
+            // A canary passes only a pause of all tenants.
+            @if !matches!((&self.request, &self.extent), (ActionRequest::Resume { .. }, Extent::Tenant(_))) {
+                label.checkbox {
+                    input type="checkbox" name="canary" value="1" checked[has_canary];
+                    " Send a canary first, and continue only if it is delivered"
+                }
             }
             @if self.request.kind() == ActionKind::Replay || max_rows.is_some() {
                 label { "Row limit"

@@ -49,7 +49,7 @@ impl View for RowPage {
         let id = fields
             .get_owned("id")
             .ok_or_else(|| invalid_arg("id", "", "expected a row id"))?;
-        let outboxes = console.outboxes().await?;
+        let outboxes = console.outboxes_with_rows().await?;
         let search = Search::parse(fields, None, console.privacy.show_payloads)?;
         let operator = Operator {
             outboxes: search.resolve(&outboxes)?.outboxes(&outboxes),

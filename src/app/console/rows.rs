@@ -22,9 +22,9 @@ use toa_outbox_relay::admin::{
 
 use self::form::SearchForm;
 use super::{
-    Console,
+    Console, Site,
     auth::Session,
-    form::{Fields, hidden_inputs},
+    form::{Fields, hidden_inputs, tenant_input},
     search::Search,
     view::{
         View, button, error_cell, event_name, format_number, json_handler, list, page_handler,
@@ -56,11 +56,11 @@ const DEAD_COLUMNS: [&str; 7] = [
 ];
 
 /// Serves the page and its JSON. An invalid search gets its form back, instead of an error page.
-pub(super) fn routes() -> Router<Arc<Console>> {
-    let page = async |console: State<Arc<Console>>, session: Session, fields: Fields| {
-        match page_handler::<Rows>(console.clone(), session.clone(), fields.clone()).await {
+pub(super) fn routes() -> Router<Arc<Site>> {
+    let page = async |site: State<Arc<Site>>, session: Session, fields: Fields| {
+        match page_handler::<Rows>(site.clone(), session.clone(), fields.clone()).await {
             Err(error) if error.status == StatusCode::BAD_REQUEST => {
-                let form = page_handler::<InvalidSearch>(console, session, fields).await?;
+                let form = page_handler::<InvalidSearch>(site, session, fields).await?;
                 Ok((error.status, form).into_response())
             }
             response => response,
@@ -76,7 +76,7 @@ impl View for Rows {
     const PAGE: &str = "/rows";
 
     async fn load(console: &Console, fields: &Fields) -> Result<Self> {
-        let outboxes = console.outboxes().await?;
+        let outboxes = console.outboxes_with_rows().await?;
         let registry = load_registry(&console.database, &outboxes.handles).await?;
 
         let search = Search::parse(fields, None, console.privacy.show_payloads)?;
@@ -128,7 +128,7 @@ impl View for InvalidSearch {
     const PAGE: &str = Rows::PAGE;
 
     async fn load(console: &Console, fields: &Fields) -> Result<Self> {
-        let outboxes = console.outboxes().await?;
+        let outboxes = console.outboxes_with_rows().await?;
         let registry = load_registry(&console.database, &outboxes.handles).await?;
         let form = SearchForm::new(console, &outboxes, &registry, fields);
 
@@ -289,6 +289,7 @@ impl Rows {
                 (self.no_matches("dead letters"))
             } @else if session.can_write {
                 form method="post" action="/review" {
+                    (tenant_input())
                     (hidden_inputs(params))
                     // Makes the server reject an empty selection, rather than act on all matches.
                     input type="hidden" name="selection" value="1";

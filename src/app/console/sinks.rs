@@ -1,5 +1,7 @@
 //! The Sinks page: backlog and health per sink, with pause and resume controls.
 
+pub(super) mod summary;
+
 use std::{collections::BTreeMap, fmt::Display, sync::Arc};
 use toa_outbox_core::{
     error::Result,
@@ -15,6 +17,7 @@ use serde_json::json;
 use toa_outbox_relay::{
     admin::status::Status,
     health::{SinkHealth, UnboundSink},
+    tenants::overview::Overview,
 };
 
 use super::{
@@ -28,27 +31,40 @@ use super::{
 pub(super) const NO_SINKS: &str =
     "No sinks are registered. Each instance registers its sinks at startup.";
 
-pub(super) struct Sinks(Arc<Status>);
+pub(super) struct Sinks {
+    status: Arc<Status>,
+    tenants: Option<Arc<Overview>>,
+}
 
 impl View for Sinks {
     const PAGE: &str = "/sinks";
 
     async fn load(console: &Console, fields: &Fields) -> Result<Self> {
         fields.expect_only(&[])?;
-        Ok(Self(console.status().await?))
+        Ok(Self {
+            status: console.status().await?,
+            tenants: console.tenants_overview().await?,
+        })
     }
 
     fn refresh_secs(&self) -> Option<u32> {
-        Some(5)
+        Some(self.tenants.as_deref().map_or(5, summary::refresh_secs))
     }
 
     fn to_json(&self) -> impl Display {
-        json!(self.0.health.sinks)
+        match &self.tenants {
+            Some(overview) => json!(overview.sinks),
+            None => json!(self.status.health.sinks),
+        }
     }
 
     /// Renders a card for each sink, with its controls, its outboxes and its issues.
     fn render(&self, session: &Session) -> Markup {
-        let health = &self.0.health;
+        if let Some(overview) = &self.tenants {
+            return summary::render_sinks(overview, session);
+        }
+
+        let health = &self.status.health;
         // `health.sinks` has one entry for each pair of a sink and an outbox. A sink's kind and
         // pause apply to all of its outboxes, so the card takes them from the first entry.
         let mut by_name: BTreeMap<&str, Vec<&SinkHealth>> = BTreeMap::new();
@@ -65,7 +81,10 @@ impl View for Sinks {
                     h2 { (name) " " small { (sinks[0].status.kind) } }
                     @match &sinks[0].status.paused {
                         Some(pause) => (resume_form(name, pause, session)),
-                        None => (running_forms(name, session)),
+                        None => {
+                            (pause_form(name, session))
+                            @if session.can_write { (retry_form(name, session)) }
+                        }
                     }
                     (table(&COLUMNS, sinks.iter().copied().map(cells)))
                     (self.render_issues(name, sinks))
@@ -87,7 +106,7 @@ impl Sinks {
     /// Renders the issues that affect the sink `name` as a whole, or in one of its `outboxes`.
     fn render_issues(&self, name: &str, outboxes: &[&SinkHealth]) -> Markup {
         let issues: Vec<_> = self
-            .0
+            .status
             .health
             .issues
             .iter()
@@ -131,7 +150,7 @@ pub(super) fn retry_form(name: &str, session: &Session) -> Markup {
     }
 }
 
-fn running_forms(name: &str, session: &Session) -> Markup {
+fn pause_form(name: &str, session: &Session) -> Markup {
     html! {
         @if session.can_write {
             form.inline-form method="post" action="/actions" {
@@ -139,7 +158,6 @@ fn running_forms(name: &str, session: &Session) -> Markup {
                 label { "Pause reason" input name="reason" placeholder="planned maintenance" size="30" required; }
                 button { "Pause" }
             }
-            (retry_form(name, session))
         }
     }
 }
@@ -186,7 +204,7 @@ fn unbound_cells(sink: &UnboundSink) -> Vec<Markup> {
 }
 
 pub(super) fn sink_url(name: &str) -> String {
-    format!("/sinks#sink-{name}")
+    format!("{}#sink-{name}", url("/sinks", []))
 }
 
 pub(super) fn state_badge(state: SinkState) -> Markup {

@@ -3,7 +3,10 @@
 use std::{fmt::Display, sync::Arc};
 use toa_outbox_core::{
     error::Result,
-    model::row::{Date, now_millis},
+    model::{
+        issue::Severity,
+        row::{Date, now_millis},
+    },
     store::inspect::{DeliveryState, cause},
     util::{clock::format_millis, variant::unknown_variant},
 };
@@ -12,15 +15,16 @@ use axum::{Router, extract::State, response::Response, routing::get};
 use maud::{Markup, html};
 
 use super::{
-    Console,
+    Console, Site,
     auth::Session,
-    form::{Fields, url},
+    form::{Fields, current_tenant, tenant_input, url},
     response::{HttpError, json_response, layout},
 };
 
 /// Navigation entries, as path and title.
-const PAGES: [(&str, &str); 5] = [
+const PAGES: [(&str, &str); 6] = [
     ("/", "Overview"),
+    ("/tenants", "Tenants"),
     ("/failures", "Failures"),
     ("/rows", "Rows"),
     ("/sinks", "Sinks"),
@@ -55,55 +59,92 @@ pub(super) trait View: Sized + Send {
 }
 
 /// Serves `V` as HTML at `path` and as JSON at `api`.
-pub(super) fn view_routes<V: View + 'static>(path: &str, api: &str) -> Router<Arc<Console>> {
+pub(super) fn view_routes<V: View + 'static>(path: &str, api: &str) -> Router<Arc<Site>> {
     Router::new()
         .route(path, get(page_handler::<V>))
         .route(api, get(json_handler::<V>))
 }
 
 pub(super) async fn json_handler<V: View>(
-    State(console): State<Arc<Console>>,
+    State(site): State<Arc<Site>>,
     _: Session,
     fields: Fields,
 ) -> Response {
-    match load::<V>(&console, &fields).await {
-        Ok(view) => json_response(&view.to_json()),
+    match load::<V>(&site, &fields).await {
+        Ok((_, view)) => json_response(&view.to_json()),
         Err(error) => error.into_json(),
     }
 }
 
-async fn load<V: View>(console: &Console, fields: &Fields) -> Result<V, HttpError> {
-    let view = V::load(console, fields).await;
-    view.map_err(|error| HttpError::concealed(error, console.privacy))
+async fn load<V: View>(site: &Site, fields: &Fields) -> Result<(Arc<Console>, V), HttpError> {
+    let load = async {
+        let (console, fields) = site.select(fields).await?;
+        let view = V::load(&console, &fields).await?;
+        Ok((console, view))
+    };
+    let result = load.await;
+    result.map_err(|error| HttpError::concealed(error, site.main.privacy))
 }
 
 /// Renders `V` as a page. Also handles POST, since proxies reject URLs longer than about 8 KB.
 pub(super) async fn page_handler<V: View>(
-    State(console): State<Arc<Console>>,
+    State(site): State<Arc<Site>>,
     session: Session,
     fields: Fields,
 ) -> Result<Response, HttpError> {
-    let view = load::<V>(&console, &fields).await?;
-    let body = html! {
-        div data-refresh=[view.refresh_secs()] { (view.heading()) (view.render(&session)) }
-    };
-    Ok(layout(
-        &view.title(),
-        Some(navigation(&session, V::PAGE)),
-        &body,
-    ))
+    let (console, view) = load::<V>(&site, &fields).await?;
+    let pages = list_pages(&console).await;
+
+    Ok(site.render(&console, || {
+        let body = html! {
+            div data-refresh=[view.refresh_secs()] { (view.heading()) (view.render(&session)) }
+        };
+        let title = match current_tenant() {
+            Some(tenant) => format!("{} · {tenant}", view.title()),
+            None => view.title(),
+        };
+        layout(&title, Some(navigation(&session, &pages, V::PAGE)), &body)
+    }))
 }
 
-/// Renders the links to the pages, the search box and the user menu.
-fn navigation(session: &Session, current_path: &str) -> Markup {
+/// Returns the [`PAGES`] that `console` has.
+async fn list_pages(console: &Console) -> Vec<(&'static str, &'static str)> {
+    let is_home = console.tenants.is_some();
+    let has_rows = !is_home || console.outboxes_with_rows().await.is_ok();
+
+    let mut pages = PAGES.to_vec();
+    pages.retain(|(path, _)| match *path {
+        "/tenants" => is_home,
+        "/failures" | "/rows" => has_rows,
+        _ => true,
+    });
+    pages
+}
+
+/// Renders the links to the `pages`, the search box and the user menu.
+fn navigation(session: &Session, pages: &[(&str, &str)], current_path: &str) -> Markup {
+    let is_home = pages.iter().any(|(path, _)| *path == "/tenants");
+    let (hint, label) = if is_home {
+        (
+            "Tenant or message id",
+            "Find a tenant, or a row by the id of its message",
+        )
+    } else {
+        ("Row id or key", "Find rows by id or key")
+    };
+
     html! {
+        @if let Some(tenant) = current_tenant() {
+            span.tenant { a href="/" { "All tenants" } " / " strong { (tenant) } }
+        }
         nav aria-label="Pages" {
-            @for (path, name) in PAGES {
-                a href=(path) aria-current=[(path == current_path).then_some("page")] { (name) }
+            @for &(path, name) in pages {
+                a href=(url(path, [])) aria-current=[(path == current_path).then_some("page")] { (name) }
             }
         }
         form.row-search action="/search" role="search" {
-            input type="search" name="q" placeholder="Row id or key" aria-label="Find rows by id or key" required;
+            input type="search" name="q" placeholder=(hint) aria-label=(label) required;
+            (tenant_input())
         }
         form.user-menu method="post" action="/logout" {
             span title=(if session.can_write { "Read and write access" } else { "Read-only access" }) { (session.name) }
@@ -143,6 +184,22 @@ pub(super) fn list(columns: &[&str], rows: impl IntoIterator<Item = Vec<Markup>>
 /// Renders the gist of `error` for a [`list`], with the whole text as a tooltip.
 pub(super) fn error_cell(error: &str) -> Markup {
     html! { span.reason title=(error) { (cause::brief(error)) } }
+}
+
+pub(super) fn stat_tile(href: &str, name: &str, value: &str, severity: Option<Severity>) -> Markup {
+    html! {
+        a.stat-tile.bad[severity.is_some()] href=(href) { span { (name) } strong { (value) } }
+    }
+}
+
+/// Renders the heading of an overview, in the color of the worst issue.
+pub(super) fn verdict(text: &str, severity: Option<Severity>) -> Markup {
+    let class = match severity {
+        Some(Severity::Error) => "bad",
+        Some(_) => "warn",
+        None => "good",
+    };
+    html! { h1 class={ "verdict " (class) } { (text) } }
 }
 
 pub(super) fn row_link(row: &str) -> Markup {

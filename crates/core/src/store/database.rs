@@ -1,5 +1,7 @@
 //! A database that holds outboxes.
 
+pub mod tenants;
+
 use std::{collections::HashMap, path::PathBuf, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
@@ -10,7 +12,6 @@ use super::{
     copy_trigger::CopyTriggers,
     documents::Documents,
     feed::{InsertFeed, OutboxSet, change_stream::ChangeSource, ordered::CommitLog},
-    tenants::{Tenancy, TenantHost},
 };
 use crate::{
     error::{Error, Result},
@@ -20,6 +21,7 @@ use crate::{
     settings::Settings,
     util::file_lock::FileLock,
 };
+use tenants::{Tenancy, TenantHost};
 
 /// The [kind](Capabilities::kind) of MongoDB.
 pub const MONGODB: &str = "mongodb";

@@ -63,6 +63,25 @@ impl Display for CliCommand {
     }
 }
 
+/// Makes the commands that `text` has in backticks apply to `tenant`, except for those that always
+/// concern all tenants.
+pub fn select_tenant(text: &str, tenant: &str) -> String {
+    const PROGRAM: &str = "`toa-outbox ";
+    const FOR_ALL: [&str; 3] = ["run`", "sinks forget", "sinks narrow"];
+
+    let mut parts = text.split(PROGRAM);
+    let mut selected = parts.next().unwrap_or_default().to_owned();
+    for command in parts {
+        selected += PROGRAM;
+        if !FOR_ALL.iter().any(|name| command.starts_with(name)) {
+            selected += &cli_option("--tenant", tenant);
+            selected.push(' ');
+        }
+        selected += command;
+    }
+    selected
+}
+
 /// Formats an option and its value, for advice that does not spell out a whole command.
 pub fn cli_option(name: &'static str, value: impl Display) -> String {
     let value = value.to_string();
@@ -84,6 +103,16 @@ fn quote(value: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn tenant_is_selected_in_the_commands_that_take_one() {
+        let text = "run `toa-outbox show -- -1`, `toa-outbox run` or `toa-outbox check`";
+        assert_eq!(
+            select_tenant(text, "a b"),
+            "run `toa-outbox --tenant 'a b' show -- -1`, `toa-outbox run` or \
+             `toa-outbox --tenant 'a b' check`"
+        );
+    }
 
     #[test]
     fn ordinary_names_are_not_quoted() {

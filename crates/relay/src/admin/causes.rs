@@ -283,7 +283,11 @@ impl<'a> Cause<'a> {
         let mut headline = match self.failure {
             Some(failure) => {
                 details.retain(|issue| !self.only_counts(issue) || is_example(issue, failure));
-                describe_failure(failure, &mut details, only)
+                describe_failure(
+                    failure,
+                    &mut details,
+                    replay_remedy(failure, only, self.health),
+                )
             }
             None => details.remove(0).clone(),
         };
@@ -307,8 +311,9 @@ fn is_example(issue: &Issue, failure: &FailureSummary) -> bool {
     Quote::new(issue).is_of(failure) && !cause::brief(&issue.cause).ends_with(&error)
 }
 
-/// Describes `failure` as an issue, and removes the `details` that this repeats.
-fn describe_failure(failure: &FailureSummary, details: &mut Vec<&Issue>, only: &[String]) -> Issue {
+/// Describes `failure` as an issue, and removes the `details` that this repeats. `replay` is the
+/// remedy unless they have a better one.
+fn describe_failure(failure: &FailureSummary, details: &mut Vec<&Issue>, replay: String) -> Issue {
     let stats = &failure.reason;
     // The relay's error already gives the advice of this process's own check.
     details.retain(|issue| issue.kind != IssueKind::Broker || !stats.error.contains(&issue.remedy));
@@ -323,8 +328,8 @@ fn describe_failure(failure: &FailureSummary, details: &mut Vec<&Issue>, only: &
     let has_origin = origin.is_some();
     let (kind, remedy) = match origin {
         Some(issue) => (issue.kind, issue.remedy.clone()),
-        None if stats.is_dead => (IssueKind::DeadLetters, replay_remedy(failure, only)),
-        None => (IssueKind::Retrying, replay_remedy(failure, only)),
+        None if stats.is_dead => (IssueKind::DeadLetters, replay),
+        None => (IssueKind::Retrying, replay),
     };
 
     // The issue of a failing partition adds its name to the error.
@@ -351,7 +356,7 @@ fn describe_failure(failure: &FailureSummary, details: &mut Vec<&Issue>, only: &
 }
 
 /// Returns the advice to send exactly the deliveries of `failure` again.
-fn replay_remedy(failure: &FailureSummary, only: &[String]) -> String {
+fn replay_remedy(failure: &FailureSummary, only: &[String], health: &Report) -> String {
     let stats = &failure.reason;
     let (state, otherwise) = if stats.is_dead {
         ("dead", "`list` and `discard` take the same filter")
@@ -367,6 +372,9 @@ fn replay_remedy(failure: &FailureSummary, only: &[String]) -> String {
         .option("--sink", &stats.sink)
         .option("--state", state)
         .option("--reason", &stats.cause);
-    let replay = with_approval(replay, stats.deliveries);
+    let mut replay = with_approval(replay, stats.deliveries);
+    if let Some(inheritance) = &health.tenant {
+        replay = replay.option("--tenant", &inheritance.tenant);
+    }
     format!("{}, then run `{replay}`; {otherwise}", fix(stats.fault))
 }

@@ -187,8 +187,10 @@ impl Admin {
     /// that.
     pub async fn resume(&self, sink: &str, circuit: &str, limits: ActionLimits) -> Result<bool> {
         let stop = CancellationToken::new();
+        let tenants = None;
         sinks::resume(
             self.operator(),
+            tenants,
             sink,
             circuit,
             &limits,

@@ -6,7 +6,12 @@
 use std::borrow::Cow;
 
 use percent_encoding::percent_decode_str;
-use toa_outbox_core::{error::Result, routing::cloud_event::row_id_of, store::StoredId};
+use toa_outbox_core::{
+    error::Result,
+    routing::cloud_event::row_id_of,
+    routing::tenant::{Tenant, TenantPatterns},
+    store::StoredId,
+};
 
 use super::OutboxHandle;
 
@@ -57,6 +62,15 @@ pub async fn find_row_id(outboxes: &[OutboxHandle], text: &str) -> Result<Option
         }
     }
     Ok(None)
+}
+
+/// Returns the one of `tenants` that the message id in `text` names.
+pub fn find_tenant(tenants: &TenantPatterns, text: &str) -> Option<Tenant> {
+    // The most literal reading of a `webhook-id` starts with its component instead.
+    readings(text).iter().rev().find_map(|reading| {
+        let (name, _) = reading.row.split_once('/')?;
+        Tenant::parse(name).filter(|_| tenants.matches(name))
+    })
 }
 
 /// Returns the ways to read `text`, the most literal first:

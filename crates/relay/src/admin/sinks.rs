@@ -6,6 +6,7 @@
 
 mod canary;
 mod resume;
+mod sources;
 
 use std::collections::BTreeSet;
 
@@ -25,9 +26,11 @@ use super::{
 use crate::{
     health::sink::MAX_COUNT,
     registry::{Registry, RegistrySnapshot, SinkRecord},
+    tenants::directory::Directory,
 };
 
 pub use resume::resume;
+pub use sources::Source;
 
 /// The maximum length of a pause reason, in characters.
 const MAX_REASON_LEN: usize = 256;
@@ -59,6 +62,15 @@ pub fn require_sink(name: &str, snapshot: &RegistrySnapshot, database: &Database
         format!("unknown sink; expected one of {}", names.join(", "))
     };
     Err(invalid_arg("sink", name, expected))
+}
+
+/// Fails if this is the `snapshot` of a tenant, and a change of the sink would affect the others.
+pub fn require_own_sink(name: &str, snapshot: &RegistrySnapshot) -> Result<()> {
+    if snapshot.inherits(name) {
+        let expected = "all tenants share it; omit --tenant, or exclude one with its `filter`";
+        return Err(invalid_arg("sink", name, expected));
+    }
+    Ok(())
 }
 
 /// What [`pause`] does with the name of a sink that is not registered.
@@ -115,6 +127,7 @@ async fn store_pause(registry: &Registry, name: &str, requested: &Pause) -> Resu
 /// routing keys.
 pub async fn forget(
     database: &DatabaseRef,
+    tenants: Option<&Directory>,
     name: &str,
     targets: &[String],
     actor: &Actor,
@@ -122,9 +135,11 @@ pub async fn forget(
     let registry = Registry::new(database);
     let snapshot = registry.load().await?;
     require_sink(name, &snapshot, database)?;
+    require_own_sink(name, &snapshot)?;
 
+    let sources = Source::find_all(name, database, &snapshot, tenants).await?;
     let history = snapshot.consumers(name);
-    let mut wanted = waiting_partitions(database, &snapshot, name).await?;
+    let mut wanted = waiting_partitions(name, &sources).await?;
     wanted.extend(history.consumed.iter().cloned());
     // The history cannot list all that it has.
     let consumed = targets
@@ -155,18 +170,12 @@ pub async fn forget(
     result
 }
 
-/// Returns the partitions of `sink` in which messages of any outbox wait for a consumer.
-async fn waiting_partitions(
-    database: &DatabaseRef,
-    snapshot: &RegistrySnapshot,
-    sink: &str,
-) -> Result<BTreeSet<String>> {
+/// Returns the partitions of `sink` in which messages of its `sources` wait for a consumer.
+async fn waiting_partitions(sink: &str, sources: &[Source]) -> Result<BTreeSet<String>> {
     let mut names = BTreeSet::new();
-    for record in snapshot.sinks_named(sink) {
-        if let Some(store) = store_with_rows(database, record).await? {
-            let partitions = store.waiting_partitions(sink, usize::MAX).await?;
-            names.extend(partitions.into_iter().map(|partition| partition.name));
-        }
+    for Source { store, .. } in sources {
+        let partitions = store.waiting_partitions(sink, usize::MAX).await?;
+        names.extend(partitions.into_iter().map(|partition| partition.name));
     }
     Ok(names)
 }

@@ -283,6 +283,7 @@ pub async fn observe(
     }
 
     observed.membership = membership;
+    observed.tenant = registry.inheritance().cloned();
     if !observed.is_running() {
         observed.commit_stall = database.find_commit_stall().await;
     }

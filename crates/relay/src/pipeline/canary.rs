@@ -14,11 +14,18 @@ use toa_outbox_core::{
         row::RowId,
     },
     sink::Outcome,
+    store::DatabaseRef,
     store::sanitize_error,
     telemetry::log::Escaped,
 };
 
 use super::{driver::Driver, outbox_state::OutboxState};
+
+/// Returns how a request names the `table` of its canary. All tenants share one request.
+pub(crate) fn canary_outbox(database: &DatabaseRef, table: &str) -> String {
+    let tenancy = database.tenancy();
+    tenancy.map_or_else(|| table.to_owned(), |it| it.tenant.qualify(table))
+}
 
 /// The right to [send](Driver::acquire_canary) one message to a paused sink.
 pub(crate) struct Canary<'a> {
@@ -41,12 +48,12 @@ impl<'a> Canary<'a> {
         // Stop the other sources. If the request stays open, the next refresh brings it back.
         driver.set_canary_request(None);
 
+        let registry = outbox.registry();
         let message = CanaryMessage {
-            outbox: outbox.table().to_owned(),
+            outbox: canary_outbox(registry.database(), outbox.table()),
             row: row.to_string(),
             event_name: event_name.to_owned(),
         };
-        let registry = outbox.registry();
         let is_claimed = registry.claim_canary(driver.name(), &id, &message).await?;
         Ok(is_claimed.then_some(Self {
             outbox,

@@ -2,8 +2,6 @@
 //!
 //! An instance renews its report even while it has no issue, so a missing report is itself one.
 
-pub(super) mod issue;
-
 use std::{collections::BTreeSet, time::Duration};
 
 use bson::DateTime;

@@ -10,6 +10,9 @@
 //!
 //! See the [glossary](toa_outbox_core::glossary) for *route*, *selector* and *tombstone*.
 
+pub(super) mod inheritance;
+pub(super) mod issue;
+
 use std::{
     borrow::Cow,
     collections::{BTreeMap, BTreeSet},
@@ -43,8 +46,8 @@ use super::{
         HomeLink, OutboxRecord, RegistrationId, StoredRoute, StoredSink, TenantReport, WakeRequest,
         duration,
     },
-    tenants::Inheritance,
 };
+use inheritance::Inheritance;
 
 /// How long a registry snapshot may be used to complete rows, by the server's clock.
 pub(crate) const REGISTRY_MAX_AGE: Duration = if cfg!(test) {

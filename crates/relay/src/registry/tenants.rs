@@ -11,7 +11,7 @@
 
 mod reports;
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::sync::Arc;
 
 use bson::DateTime;
 use toa_outbox_core::{
@@ -23,29 +23,22 @@ use toa_outbox_core::{
 };
 
 use super::{
-    RegistrationId, Registry, RegistrySnapshot,
+    Inheritance, RegistrationId, Registry, RegistrySnapshot,
     cache::RegistryCache,
     records::{HomeLink, Lossless, StoredSink, Tombstone, WakeRequest},
 };
 
 pub use reports::TenantIssue;
 
-/// What a tenant's snapshot knows about its home.
-#[derive(Clone, Debug)]
-pub(super) struct Inheritance {
-    /// The [identity](toa_outbox_core::store::Database::identity) of the home.
-    home: String,
-    /// The namespace of the home, under which every tenant publishes.
-    namespace: String,
-    sinks: BTreeSet<String>,
-    /// The sinks that are paused for this tenant alone.
-    own_pauses: BTreeSet<String>,
-}
-
 impl RegistrySnapshot {
+    pub(crate) fn inheritance(&self) -> Option<&Inheritance> {
+        self.inheritance.as_ref()
+    }
+
     /// Adds what `tenant` inherits from its `home`, which takes precedence.
     pub(super) fn inherit(&mut self, tenant: &Tenant, home: &Self) {
         self.inheritance = Some(Inheritance {
+            tenant: tenant.clone(),
             home: home.identity.clone(),
             namespace: home.naming.namespace.clone(),
             sinks: home.sink_names().into_iter().map(str::to_owned).collect(),

@@ -1,5 +1,9 @@
 //! Finds the tenants of a home, and opens their databases.
 
+use std::time::Duration;
+
+use crate::registry::{Registry, cache::RegistryCache};
+use futures::{StreamExt, stream};
 use toa_outbox_core::{
     error::{Error, Result},
     routing::tenant::{Tenant, TenantPatterns},
@@ -8,6 +12,11 @@ use toa_outbox_core::{
         tenants::{HintFeed, TenantHost},
     },
 };
+use tokio::time::timeout;
+
+const CONCURRENCY: usize = 8;
+/// How long a locked tenant may delay a command for all.
+const VISIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Clone)]
 pub struct Directory {
@@ -70,9 +79,44 @@ impl Directory {
         })
     }
 
+    /// Returns the tenant of this `name`, if it exists.
+    pub async fn find(&self, name: &str) -> Result<Option<Tenant>> {
+        let mut tenants = self.list().await?.tenants.into_iter();
+        Ok(tenants.find(|tenant| tenant.as_str() == name))
+    }
+
     /// Sends no request.
     pub fn open(&self, tenant: &Tenant) -> DatabaseRef {
         self.host().open_tenant(tenant)
+    }
+
+    /// Calls `visit` with the registry of each tenant, and returns the results in order. A tenant
+    /// that is locked gets an error.
+    pub(crate) async fn visit<T, F: Future<Output = Result<T>>>(
+        &self,
+        visit: impl Fn(Registry) -> F,
+    ) -> Result<Vec<(Tenant, Result<T>)>> {
+        let tenants = self.list().await?.tenants;
+        let home = RegistryCache::open_optional(Registry::new(&self.home)).await?;
+
+        let visits: Vec<_> = tenants
+            .into_iter()
+            .map(|tenant| {
+                let visit = visit(Registry::of_tenant(&self.open(&tenant), &home));
+                async move {
+                    let timed_out = |_| Err(Error::store("reading", tenant.as_str(), "timed out"));
+                    let result = timeout(VISIT_TIMEOUT, visit).await;
+                    let result = result.unwrap_or_else(timed_out);
+                    (tenant, result)
+                }
+            })
+            .collect();
+        Ok(stream::iter(visits).buffered(CONCURRENCY).collect().await)
+    }
+
+    /// Fails unless a relay with these privileges learns of new rows without a sweep.
+    pub async fn check_hints(&self) -> Result<()> {
+        self.watch().await.map(drop)
     }
 
     pub(super) async fn watch(&self) -> Result<Box<dyn HintFeed>> {

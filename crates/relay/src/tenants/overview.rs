@@ -1,18 +1,20 @@
 //! The state of all tenants, for `status` and the console. It needs no running relay.
 
-use std::{cmp::Reverse, collections::BTreeMap, sync::Arc, time::Duration};
+use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 
-use futures::{StreamExt, stream};
 use serde::Serialize;
 use toa_outbox_core::{
-    error::{Error, Result},
+    error::Result,
     lease::{group::snapshot::MembershipSnapshot, tenants::ALL_TENANTS},
-    model::issue::{Issue, IssueKind, Severity},
+    model::{
+        issue::{Issue, IssueKind, Severity},
+        pause::Pause,
+    },
     routing::tenant::Tenant,
     store::backlog::BacklogStats,
+    telemetry::command::select_tenant,
     util::{clock::format_secs, text::plural},
 };
-use tokio::time::timeout;
 
 use super::{
     directory::Directory,
@@ -20,13 +22,8 @@ use super::{
 };
 use crate::{
     health::sink::{MAX_COUNT, reported},
-    registry::{Registry, RegistrySnapshot, cache::RegistryCache, moved::Move},
+    registry::{Registry, RegistrySnapshot, moved::Move},
 };
-
-const CONCURRENCY: usize = 8;
-
-/// How long a locked tenant may delay the overview.
-const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// No rolling deploy lasts this long without an instance joining or leaving.
 const MAX_DEPLOY_PAUSE: Duration = Duration::from_mins(10);
@@ -59,7 +56,7 @@ pub struct SinkSummary {
     pub sink: String,
     /// The live instances that run it.
     pub instances: usize,
-    pub paused: bool,
+    pub paused: Option<Pause>,
     #[serde(flatten)]
     pub counts: Counts,
 }
@@ -92,6 +89,11 @@ impl Counts {
 }
 
 impl TenantSummary {
+    /// Returns `false` for a database whose name no tenant can have.
+    pub fn is_served(&self) -> bool {
+        Tenant::parse(&self.tenant).is_some()
+    }
+
     pub fn needs_attention(&self) -> bool {
         self.problem.is_some() || self.counts.backlog > 0 || self.counts.dead > 0
     }
@@ -100,20 +102,9 @@ impl TenantSummary {
 impl Overview {
     /// Fails only if the home is unreadable. An unreadable tenant has a problem.
     pub async fn load(directory: &Directory) -> Result<Self> {
-        let listing = directory.list().await?;
-        let home = RegistryCache::open_optional(Registry::new(directory.home())).await?;
+        let inspections = directory.visit(inspect).await?;
+        let snapshot = Registry::new(directory.home()).load_optional().await?;
         let membership = MembershipSnapshot::load(directory.home()).await?;
-        let snapshot = home.snapshot();
-
-        let inspections: Vec<_> = listing
-            .tenants
-            .iter()
-            .map(|tenant| inspect(directory, &home, tenant))
-            .collect();
-        let inspections: Vec<_> = stream::iter(inspections)
-            .buffered(CONCURRENCY)
-            .collect()
-            .await;
 
         let mut reported = BTreeMap::new();
         for (_, issue) in snapshot.tenant_issues() {
@@ -131,15 +122,17 @@ impl Overview {
             overview.sinks.push(SinkSummary {
                 sink: sink.to_owned(),
                 instances: membership.live_instances(sink).len(),
-                paused: snapshot.paused.contains_key(sink),
+                paused: snapshot.paused.get(sink).cloned(),
                 counts: Counts::default(),
             });
         }
-        for (tenant, (survey, problem)) in listing.tenants.iter().zip(inspections) {
+        for (tenant, inspection) in inspections {
+            let (survey, problem) =
+                inspection.unwrap_or_else(|error| (Survey::default(), Some(error.to_string())));
             let reported = reported.get(tenant.as_str()).map(ToString::to_string);
-            overview.add(tenant, &survey, problem.or(reported));
+            overview.add(&tenant, &survey, problem.or(reported));
         }
-        for name in listing.misnamed {
+        for name in directory.list().await?.misnamed {
             overview.tenants.push(TenantSummary {
                 tenant: name,
                 counts: Counts::default(),
@@ -166,7 +159,7 @@ impl Overview {
                 match self.sinks.iter_mut().find(|it| it.sink == *name) {
                     Some(shared) => {
                         shared.counts.add(Counts::of(&sink.backlog, sink.dead));
-                        if sink.is_paused && !shared.paused {
+                        if sink.is_paused && shared.paused.is_none() {
                             problem.get_or_insert(format!("sink {name} is paused for it"));
                         }
                     }
@@ -184,15 +177,22 @@ impl Overview {
         self.tenants.push(TenantSummary {
             tenant: tenant.to_string(),
             counts,
-            problem,
+            problem: problem.map(|problem| select_tenant(&problem, tenant.as_str())),
         });
+    }
+
+    /// Returns the number of tenants with a problem.
+    pub fn count_failing(&self) -> usize {
+        self.tenants
+            .iter()
+            .filter(|it| it.problem.is_some())
+            .count()
     }
 
     /// Returns one sentence about the tenants and their backlog.
     pub fn headline(&self) -> String {
         let tenants = plural(self.tenants.len(), "tenant");
-        let failing = self.tenants.iter().filter(|it| it.problem.is_some());
-        let problems = match failing.count() {
+        let problems = match self.count_failing() {
             0 => "none".to_owned(),
             count => count.to_string(),
         };
@@ -212,35 +212,22 @@ impl Overview {
     }
 }
 
-/// Returns the survey of `tenant`, which is empty if it fails, and the problem that it shows.
-async fn inspect(
-    directory: &Directory,
-    home: &Arc<RegistryCache>,
-    tenant: &Tenant,
-) -> (Survey, Option<String>) {
-    let inspect = async {
-        let registry = Registry::of_tenant(&directory.open(tenant), home);
-        let snapshot = registry.load_new().await?;
-        snapshot.check_home()?;
+/// Returns the survey of a tenant, and the problem that it shows.
+async fn inspect(registry: Registry) -> Result<(Survey, Option<String>)> {
+    let snapshot = registry.load_new().await?;
+    snapshot.check_home()?;
 
-        let limits = SurveyLimits {
-            horizon: Duration::ZERO,
-            max_count: MAX_COUNT,
-        };
-        let survey = Survey::take(&registry, &snapshot, limits).await?;
-        let moved = survey
-            .outboxes
-            .iter()
-            .find_map(|it| snapshot.moved(&it.table));
-        let problem = moved.map(|moved| format!("{}; {}", moved.cause(), Move::REMEDY));
-        Ok::<_, Error>((survey, problem))
+    let limits = SurveyLimits {
+        horizon: Duration::ZERO,
+        max_count: MAX_COUNT,
     };
-
-    match timeout(TIMEOUT, inspect).await {
-        Ok(Ok(inspection)) => inspection,
-        Ok(Err(error)) => (Survey::default(), Some(error.to_string())),
-        Err(_) => (Survey::default(), Some("reading it has timed out".into())),
-    }
+    let survey = Survey::take(&registry, &snapshot, limits).await?;
+    let moved = survey
+        .outboxes
+        .iter()
+        .find_map(|it| snapshot.moved(&it.table));
+    let problem = moved.map(|moved| format!("{}; {}", moved.cause(), Move::REMEDY));
+    Ok((survey, problem))
 }
 
 /// Returns the issues of the sinks and of the instances, which all tenants share.
@@ -249,7 +236,10 @@ fn shared_issues(snapshot: &RegistrySnapshot, membership: &MembershipSnapshot) -
     for sink in snapshot.sink_names() {
         let subject = format!("sink {sink}");
         let mut add = |kind, severity, cause: String, remedy: String| {
-            issues.push(Issue::new(kind, severity, &subject, cause, remedy));
+            issues.push(Issue {
+                sink: Some(sink.to_owned()),
+                ..Issue::new(kind, severity, &subject, cause, remedy)
+            });
         };
 
         if let Some(pause) = snapshot.paused.get(sink) {

@@ -28,7 +28,7 @@ use toa_outbox_relay::{
     admin::{
         audit::{Audit, Intent},
         load_registry,
-        sinks::require_sink,
+        sinks::{require_own_sink, require_sink},
     },
     registry::{RegistrationId, Registry, RegistrySnapshot},
     upkeep::cleanup::route_backlog,
@@ -66,17 +66,23 @@ pub(super) async fn run(args: &NarrowArgs, options: &Options) -> CliResult {
 
     let snapshot = load_registry(database, &outboxes.handles).await?;
     require_sink(name, &snapshot, database)?;
+    require_own_sink(name, &snapshot)?;
     let membership = Registry::new(database).load_membership().await?;
     let (mut removals, selectors) = plan(name, &outboxes, &snapshot, &membership).await?;
 
+    let plan_tenant =
+        async |outboxes: &_, snapshot: &_| Ok(plan(name, outboxes, snapshot, &membership).await?.0);
+    let mut in_tenants = removal::plan_tenants(&config, database, plan_tenant).await?;
     let has_changes = !removals.is_empty() || !selectors.is_empty();
     let should_apply = args.yes && !args.dry_run;
     if should_apply {
         // A row gets its list of routes only when a relay first processes it, so a new row would
         // lose the removed ones without a trace. Write the current routes into such rows first, so
         // that they record the cancellation. `&[]` means that no sink is being added.
-        for store in removals.iter().filter_map(|removal| removal.store.as_ref()) {
-            route_backlog(store, &[], &Registry::new(database)).await?;
+        for removal in removals.iter().chain(&in_tenants) {
+            if let Some(store) = &removal.store {
+                route_backlog(store, &[], &removal.registry).await?;
+            }
         }
 
         let actor = has_changes.then(actor);
@@ -85,7 +91,10 @@ pub(super) async fn run(args: &NarrowArgs, options: &Options) -> CliResult {
         let result = removal::apply(database, name, &mut removals, &selectors).await;
         removal::record(audit, &removals, "narrowed", "kept", &result).await;
         result?;
+        in_tenants.iter_mut().for_each(|it| it.done = true);
     }
+
+    removals.append(&mut in_tenants);
 
     let mut output = Output::best_effort(options.json);
     for removal in &removals {

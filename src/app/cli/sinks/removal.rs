@@ -21,14 +21,15 @@ use toa_outbox_core::{
 use toa_outbox_relay::{
     admin::{
         audit::Audit,
+        load_registry,
         sinks::{sink_backlog, store_with_rows},
     },
     health::sink::{MAX_COUNT, is_truncated},
-    registry::{Registry, SinkRecord},
+    registry::{Registry, RegistrySnapshot, SinkRecord},
     upkeep::cleanup::release_route,
 };
 
-use crate::app::{cli::output::format_count, outboxes::Outboxes};
+use crate::app::{cli::output::format_count, config::Config, outboxes::Outboxes};
 
 /// The routes that one sink loses in one outbox. Counts are capped as in `status`.
 #[derive(Serialize)]
@@ -41,11 +42,15 @@ pub(super) struct Removal {
     /// The routes that the sink has afterwards.
     #[serde(skip)]
     pub(super) kept: Vec<RouteId>,
+    #[serde(skip)]
+    pub(super) registry: Registry,
     /// `None` if the outbox has no rows.
     #[serde(skip)]
     pub(super) store: Option<StoreRef>,
     #[serde(skip)]
     pub(super) title: OutboxName,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    tenant: Option<String>,
     sink: String,
     outbox: String,
     component: String,
@@ -96,7 +101,9 @@ impl Removal {
             record: record.clone(),
             routes,
             kept: kept.to_vec(),
+            registry: Registry::new(&outboxes.database),
             store,
+            tenant: outboxes.database.tenancy().map(|it| it.tenant.to_string()),
             sink: record.sink.clone(),
             outbox: title.table.clone(),
             component: title.name.clone(),
@@ -111,7 +118,7 @@ impl Removal {
         })
     }
 
-    pub(super) fn has_rows(&self) -> bool {
+    fn has_rows(&self) -> bool {
         self.outstanding + self.scheduled + self.dead > 0
     }
 
@@ -131,11 +138,36 @@ impl Removal {
         } else {
             ("would be ", "would be ")
         };
+        let tenant = self.tenant.as_ref();
+        let tenant = tenant.map_or(String::new(), |tenant| format!("{tenant}: "));
         format!(
-            "{} of {}: {would}{change}, deliveries of {outstanding} {will}dropped, {dead} {would}{dead_action}",
+            "{tenant}{} of {}: {would}{change}, deliveries of {outstanding} {will}dropped, {dead} {would}{dead_action}",
             self.sink, self.title
         )
     }
+}
+
+/// Returns the rows that `plan` finds the tenants of `home` to lose, if it has any. Their relays
+/// cancel those deliveries, once the home has changed.
+pub(super) async fn plan_tenants(
+    config: &Config,
+    home: &DatabaseRef,
+    plan: impl AsyncFn(&Outboxes, &RegistrySnapshot) -> Result<Vec<Removal>>,
+) -> Result<Vec<Removal>> {
+    let Some(directory) = config.directory(home)? else {
+        return Ok(Vec::new());
+    };
+
+    let mut removals = Vec::new();
+    for tenant in directory.list().await?.tenants {
+        let outboxes = Outboxes::find(&directory.open(&tenant), config, &[]).await?;
+        if !outboxes.handles.is_empty() {
+            let snapshot = load_registry(&outboxes.database, &outboxes.handles).await?;
+            removals.extend(plan(&outboxes, &snapshot).await?);
+        }
+    }
+    removals.retain(Removal::has_rows);
+    Ok(removals)
 }
 
 /// Unregisters the routes of `removals` and the `selectors` of `sink`. Hands each of their

@@ -11,15 +11,13 @@ use toa_outbox_core::{
     error::{Error, Result},
     lease::group::snapshot::MembershipSnapshot,
     model::{route::RouteId, row::Date, transition::SkipCause},
-    routing::tenant::Tenant,
-    store::DatabaseRef,
     util::text::plural,
 };
 use toa_outbox_relay::{
     admin::{
         audit::{Audit, Intent},
         invalid_arg, load_registry,
-        sinks::require_sink,
+        sinks::{require_own_sink, require_sink},
     },
     registry::{RegistrationId, Registry, RegistrySnapshot},
     upkeep::cleanup::prune_dead,
@@ -32,7 +30,6 @@ use crate::app::{
         options::{Options, actor},
         output::Output,
     },
-    config::Config,
     outboxes::Outboxes,
 };
 
@@ -71,7 +68,11 @@ pub(super) async fn run(args: &RemoveArgs, options: &Options) -> CliResult {
         "kept"
     };
     let (mut removals, selectors) = args.plan(&outboxes, &snapshot).await?;
-    let in_tenants = args.plan_tenants(&config, &outboxes.database).await?;
+    let mut in_tenants = Vec::new();
+    if args.outbox.is_none() {
+        let plan = async |outboxes: &_, snapshot: &_| args.plan_tenant(outboxes, snapshot).await;
+        in_tenants = removal::plan_tenants(&config, &outboxes.database, plan).await?;
+    }
     let membership = Registry::new(&outboxes.database).load_membership().await?;
     let served_check = args.check_unserved(&removals, &snapshot, &membership);
     if args.dry_run {
@@ -81,27 +82,20 @@ pub(super) async fn run(args: &RemoveArgs, options: &Options) -> CliResult {
         }
     } else {
         served_check?;
-        args.check_confirmed(removals.iter().chain(in_tenants.iter().map(|(_, it)| it)))?;
+        args.check_confirmed(removals.iter().chain(in_tenants.iter()))?;
 
         let intent = Intent::new("remove", format!("sink {}", args.name));
         let audit = Audit::require(&outboxes.database, Some(&actor()), intent).await?;
         let result = args.apply(&outboxes, &mut removals, &selectors).await;
         removal::record(audit, &removals, "removed", dead_action, &result).await;
         result?;
-        args.discard_dead(in_tenants.iter().map(|(_, it)| it))
-            .await?;
+        args.discard_dead(in_tenants.iter()).await?;
+        in_tenants.iter_mut().for_each(|it| it.done = true);
     }
 
     let mut output = Output::best_effort(options.json);
-    for removal in &removals {
+    for removal in removals.iter().chain(&in_tenants) {
         output.print(removal, removal.describe("removed", dead_action))?;
-    }
-    for (tenant, mut removal) in in_tenants {
-        removal.done = !args.dry_run;
-        let mut json = json!(removal);
-        json["tenant"] = tenant.as_str().into();
-        let text = removal.describe("removed", dead_action);
-        output.print(&json, format!("{tenant}: {text}"))?;
     }
     if removals.is_empty() {
         let name = &args.name;
@@ -128,9 +122,8 @@ impl RemoveArgs {
         let database = &outboxes.database;
         let name = &self.name;
         require_sink(name, snapshot, database)?;
-        if snapshot.inherits(name) && self.outbox.is_none() {
-            let expected = "all tenants share it; omit --tenant, or exclude one with its `filter`";
-            return Err(invalid_arg("sink", name, expected));
+        if self.outbox.is_none() {
+            require_own_sink(name, snapshot)?;
         }
 
         // With `--outbox`, the selectors stay, because they apply to the other outboxes too.
@@ -173,28 +166,16 @@ impl RemoveArgs {
         Ok((removals, selectors))
     }
 
-    /// Returns what the tenants of `home` lose, if anything. Their relays cancel those deliveries,
-    /// once the home no longer has the sink.
-    async fn plan_tenants(
+    /// Returns what a tenant loses if its home no longer has the sink.
+    async fn plan_tenant(
         &self,
-        config: &Config,
-        home: &DatabaseRef,
-    ) -> Result<Vec<(Tenant, Removal)>> {
-        let Some(directory) = config.directory(home)?.filter(|_| self.outbox.is_none()) else {
-            return Ok(Vec::new());
-        };
-
+        outboxes: &Outboxes,
+        snapshot: &RegistrySnapshot,
+    ) -> Result<Vec<Removal>> {
         let mut removals = Vec::new();
-        for tenant in directory.list().await?.tenants {
-            let outboxes = Outboxes::find(&directory.open(&tenant), config, &[]).await?;
-            let snapshot = load_registry(&outboxes.database, &outboxes.handles).await?;
-            for record in snapshot.sinks_named(&self.name) {
-                let routes = snapshot.routes_to(&record.outbox, &self.name);
-                let removal = Removal::plan(&outboxes, record, routes, &[]).await?;
-                if removal.has_rows() {
-                    removals.push((tenant.clone(), removal));
-                }
-            }
+        for record in snapshot.sinks_named(&self.name) {
+            let routes = snapshot.routes_to(&record.outbox, &self.name);
+            removals.push(Removal::plan(outboxes, record, routes, &[]).await?);
         }
         Ok(removals)
     }

@@ -7,6 +7,7 @@ use toa_outbox_core::{
 };
 use toa_outbox_relay::registry::RegistrySnapshot;
 
+use crate::app::console::form::tenant_input;
 use crate::app::{
     console::{Console, form::Fields, search::Search},
     outboxes::Outboxes,
@@ -112,6 +113,7 @@ impl SearchForm {
                 p.error role="alert" { (text) }
             }
             form.search action="/rows" {
+                (tenant_input())
                 // `Some("all")` adds an option that turns the filter off. The state has none.
                 (self.dropdown("State", "state", None, &states))
                 (self.dropdown("Outbox", "outbox", Some("all"), &self.outboxes))

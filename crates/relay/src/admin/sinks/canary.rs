@@ -12,16 +12,18 @@ use toa_outbox_core::{
         pause::{CanaryMessage, CanaryState},
         route::RouteId,
     },
-    store::{StoreOptions, StoreRef, StoredId, backlog::RowFilter},
+    store::{StoreOptions, StoredId, backlog::RowFilter},
     telemetry::log::Escaped,
     util::clock::format_duration,
 };
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
+use super::Source;
 use crate::{
     admin::{Terms, limits::POLL_INTERVAL},
-    registry::{Registry, SinkRecord},
+    pipeline::canary::canary_outbox,
+    registry::Registry,
 };
 
 const STAYS_PAUSED: &str = "so the sink stays paused with the same circuit id";
@@ -29,8 +31,7 @@ const STAYS_PAUSED: &str = "so the sink stays paused with the same circuit id";
 /// The test of one pause with a canary.
 pub(super) struct Trial<'a> {
     pub(super) registry: &'a Registry,
-    /// The sink's registrations, each with its outbox.
-    pub(super) sinks: &'a [(StoreRef, SinkRecord)],
+    pub(super) sources: &'a [Source],
     pub(super) name: &'a str,
     pub(super) circuit: &'a str,
     pub(super) terms: &'static Terms,
@@ -70,8 +71,9 @@ impl Trial<'_> {
     }
 
     async fn is_backlog_empty(&self) -> Result<bool> {
-        for (store, sink) in self.sinks.iter().filter(|(_, sink)| !sink.is_removed()) {
-            for filter in [RowFilter::OutstandingFor(&sink.sink), RowFilter::New] {
+        let sources = self.sources.iter().filter(|it| !it.record.is_removed());
+        for Source { store, .. } in sources {
+            for filter in [RowFilter::OutstandingFor(self.name), RowFilter::New] {
                 if store.stats(filter, 1).await?.rows > 0 {
                     return Ok(false);
                 }
@@ -110,8 +112,17 @@ impl Trial<'_> {
 
     /// Returns the error for a canary that has failed, with the present state of its row.
     async fn failure(&self, message: &CanaryMessage, error: &str) -> Result<Error> {
-        let database = self.registry.database();
-        let store = database.store(&message.outbox, StoreOptions::default());
+        let is_source = |source: &&Source| {
+            canary_outbox(&source.database, source.store.outbox()) == message.outbox
+        };
+        let store = self.sources.iter().find(is_source).map_or_else(
+            || {
+                self.registry
+                    .database()
+                    .store(&message.outbox, StoreOptions::default())
+            },
+            |source| source.store.clone(),
+        );
         let ids = StoredId::candidates(&message.row);
         let rows = store.summaries(&ids).await?;
         let row = rows.iter().find(|row| row.id == message.row);

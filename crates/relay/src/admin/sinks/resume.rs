@@ -7,16 +7,13 @@ use std::time::Instant;
 use toa_outbox_core::{
     error::{Error, Result},
     model::pause::Pause,
-    store::{
-        StoreRef,
-        backlog::{BacklogStats, RowFilter},
-    },
+    store::backlog::{BacklogStats, RowFilter},
     util::text::counted,
 };
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use super::{canary::Trial, require_sink, sink_backlog, store_with_rows};
+use super::{Source, canary::Trial, require_sink};
 use crate::{
     admin::{
         Operator, Terms,
@@ -26,7 +23,8 @@ use crate::{
         load_registry,
     },
     health::sink::{MAX_COUNT, is_truncated},
-    registry::{Registry, SinkRecord},
+    registry::{Registry, RegistrySnapshot},
+    tenants::directory::Directory,
 };
 
 /// Resumes a sink that was paused with the id `circuit`. Returns `false` if it was not paused.
@@ -35,6 +33,7 @@ use crate::{
 /// pauses the sink again if the backlog does not drain in time, or `stop` is cancelled.
 pub async fn resume(
     operator: Operator<'_>,
+    tenants: Option<&Directory>,
     name: &str,
     circuit: &str,
     limits: &ActionLimits,
@@ -59,16 +58,15 @@ pub async fn resume(
         return Err(invalid_arg("circuit", circuit, expected));
     }
 
-    // The sink has one registration for each outbox. Keep those whose outbox has rows.
-    let mut sinks = Vec::new();
-    for sink in snapshot.sinks_named(name) {
-        if let Some(store) = store_with_rows(database, sink).await? {
-            sinks.push((store, sink.clone()));
-        }
+    if snapshot.inheritance().is_some() {
+        check_tenant_pause(name, &snapshot, limits)?;
     }
+
+    let mut sources = Source::find_all(name, database, &snapshot, tenants).await?;
+    sources.retain(|source| !source.has_own_pause);
     let resumption = Resumption {
         registry: Registry::new(database),
-        sinks,
+        sources,
         pause,
         name,
         stop,
@@ -76,7 +74,7 @@ pub async fn resume(
     };
 
     // Nothing has changed yet, so a refusal leaves the sink paused.
-    let backlog = resumption.backlog().await?;
+    let backlog = Source::backlog(&resumption.sources).await?;
     resumption.check_limits(limits, &backlog).await?;
     // Record the approval, such as a ticket id, which a large backlog requires.
     if let Some(approval) = &limits.approval {
@@ -98,9 +96,26 @@ pub async fn resume(
     result
 }
 
+/// Fails unless one tenant can resume the sink within `limits`.
+fn check_tenant_pause(
+    name: &str,
+    snapshot: &RegistrySnapshot,
+    limits: &ActionLimits,
+) -> Result<()> {
+    if !snapshot.is_paused_for_tenant(name) {
+        let expected = "it is paused for all tenants; resume it without selecting one";
+        return Err(invalid_arg("sink", name, expected));
+    }
+    if limits.canary {
+        let expected = "a canary tests a sink that is paused for all tenants; omit it for one";
+        return Err(invalid_arg("canary", "", expected));
+    }
+    Ok(())
+}
+
 struct Resumption<'a> {
     registry: Registry,
-    sinks: Vec<(StoreRef, SinkRecord)>,
+    sources: Vec<Source>,
     pause: Pause,
     name: &'a str,
     stop: &'a CancellationToken,
@@ -115,7 +130,7 @@ impl Resumption<'_> {
         if limits.canary && backlog.rows > 0 {
             let trial = Trial {
                 registry: &self.registry,
-                sinks: &self.sinks,
+                sources: &self.sources,
                 name: self.name,
                 circuit: &self.pause.circuit,
                 terms: self.terms,
@@ -130,14 +145,6 @@ impl Resumption<'_> {
             self.drain_or_pause(started + max_time).await?;
         }
         Ok(true)
-    }
-
-    async fn backlog(&self) -> Result<BacklogStats> {
-        let mut total = BacklogStats::default();
-        for (store, sink) in &self.sinks {
-            total.merge(sink_backlog(store, sink).await?);
-        }
-        Ok(total)
     }
 
     /// Fails if the `backlog` exceeds `limits`, or needs an approval that they lack.
@@ -166,9 +173,9 @@ impl Resumption<'_> {
 
         if let Some(max) = limits.max_bytes {
             let mut bytes = 0;
-            for (store, sink) in &self.sinks {
+            for Source { store, .. } in &self.sources {
                 // New rows list no sinks yet, and are outstanding for all of them.
-                for filter in [RowFilter::New, RowFilter::OutstandingFor(&sink.sink)] {
+                for filter in [RowFilter::New, RowFilter::OutstandingFor(self.name)] {
                     bytes += store.count_bytes(filter, MAX_COUNT).await?;
                 }
             }
@@ -195,7 +202,7 @@ impl Resumption<'_> {
                 )));
             }
 
-            if self.backlog().await?.rows == 0 {
+            if Source::backlog(&self.sources).await?.rows == 0 {
                 return Ok(());
             }
 

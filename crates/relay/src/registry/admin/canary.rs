@@ -92,18 +92,19 @@ impl Registry {
         message: &CanaryMessage,
     ) -> Result<bool> {
         let id = SinkControls::id(sink);
-        self.update("claiming a canary", &id, |controls, now| {
-            let canary = request_mut(controls, request);
-            let Some(canary) = canary.filter(|canary| canary.is_open(now)) else {
-                return false;
-            };
+        self.for_drivers()
+            .update("claiming a canary", &id, |controls, now| {
+                let canary = request_mut(controls, request);
+                let Some(canary) = canary.filter(|canary| canary.is_open(now)) else {
+                    return false;
+                };
 
-            canary.outbox = Some(message.outbox.clone());
-            canary.row = Nullable::Value(message.row.clone());
-            canary.label = Some(message.event_name.clone());
-            true
-        })
-        .await
+                canary.outbox = Some(message.outbox.clone());
+                canary.row = Nullable::Value(message.row.clone());
+                canary.label = Some(message.event_name.clone());
+                true
+            })
+            .await
     }
 
     /// Stores the result of a claimed canary. Without an `error`, it was delivered.
@@ -114,13 +115,14 @@ impl Registry {
         error: Option<&str>,
     ) -> Result<()> {
         let id = SinkControls::id(sink);
-        self.update("recording a canary", &id, |controls, now| {
-            if let Some(canary) = request_mut(controls, request) {
-                canary.finished_at = Nullable::Value(now);
-                canary.error = error.map(str::to_owned);
-            }
-        })
-        .await
+        self.for_drivers()
+            .update("recording a canary", &id, |controls, now| {
+                if let Some(canary) = request_mut(controls, request) {
+                    canary.finished_at = Nullable::Value(now);
+                    canary.error = error.map(str::to_owned);
+                }
+            })
+            .await
     }
 }
 

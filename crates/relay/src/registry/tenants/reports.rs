@@ -45,7 +45,7 @@ impl RegistrySnapshot {
     }
 
     /// Returns the issues that instances report, each with its instance.
-    pub fn tenant_issues(&self) -> impl Iterator<Item = (&str, TenantIssue)> {
+    pub(crate) fn tenant_issues(&self) -> impl Iterator<Item = (&str, TenantIssue)> {
         self.current_reports().flat_map(|(instance, report)| {
             report.issues.iter().flatten().filter_map(move |stored| {
                 let (scope, text, fault) = stored.issue.0.clone()?;
@@ -64,7 +64,7 @@ impl RegistrySnapshot {
     }
 
     /// Returns the longest time since a tenant was swept, or `None` if no instance reports.
-    pub fn sweep_age(&self) -> Option<Duration> {
+    pub(crate) fn sweep_age(&self) -> Option<Duration> {
         let ages = self.current_reports().filter_map(|(_, it)| it.sweep_age);
         Some(Duration::from_secs(ages.max()?.into()))
     }

@@ -13,7 +13,7 @@ use toa_outbox_core::{
 };
 use toa_outbox_relay::admin::stats::{LastHour, SinkStats};
 
-use super::view::{empty_state, format_number};
+use crate::app::console::view::{empty_state, format_number};
 
 /// The width of one minute and the height of the plot, in SVG user units.
 const STEP: usize = 10;

@@ -13,7 +13,7 @@ use toa_outbox_relay::admin::{
     status::Status,
 };
 
-use super::{
+use crate::app::console::{
     auth::Session,
     failures,
     form::url,
@@ -91,7 +91,7 @@ pub(super) fn render_causes(status: &Status, session: &Session) -> Markup {
             h2 { (plural(causes.len(), "cause")) }
             ol.causes { @for cause in &shortlist.causes { (render_cause(cause, session)) } }
             @if let Some(omission) = shortlist.omission() {
-                p.omission { (omission) " " a href="/failures" { "See all failures" } }
+                p.omission { (omission) " " a href=(url("/failures", [])) { "See all failures" } }
             }
             @if let Some(note) = uncounted_note(&status.failures) { p.omission { (note) } }
         }
