@@ -126,7 +126,7 @@ fn navigation(session: &Session, pages: &[(&str, &str)], current_path: &str) -> 
     let is_home = pages.iter().any(|(path, _)| *path == "/tenants");
     let (hint, label) = if is_home {
         (
-            "Tenant or message id",
+            "Tenant or id",
             "Find a tenant, or a row by the id of its message",
         )
     } else {

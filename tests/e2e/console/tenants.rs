@@ -86,7 +86,7 @@ async fn links_and_forms_stay_with_their_tenant() {
         ("/rows?state=unknown&", "Search"),
         (
             &format!("/row?id={}&", row["id"].as_str().unwrap()),
-            "Replay …",
+            "Timeline",
         ),
         ("/sinks?", "Pause"),
         ("/review?action=discard&sink=shop&", "Discard 2"),
@@ -196,7 +196,9 @@ async fn problems_are_masked_without_payloads() {
 /// With `PICTURES` set, this replaces the screenshot in `docs`.
 #[store_test(mongodb, nightly)]
 async fn pages_of_a_home_are_usable() {
-    let console = Console::start(Fixture::empty().await.with_tenants()).await;
+    let mut home = Fixture::empty().await;
+    home.name = "tenant".into();
+    let console = Console::start(home.with_tenants()).await;
     console.hook.respond_with(|request| {
         let is_rejected = request.header("toa-tenant").ends_with("initech");
         Reply::status(if is_rejected { 422 } else { 204 })

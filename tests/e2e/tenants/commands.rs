@@ -126,6 +126,7 @@ async fn init_upgrades_every_tenant_and_creates_no_outbox() {
 async fn resume_for_all_counts_the_tenants_and_sends_a_canary() {
     let home = home().await;
     let tenants = [home.create_tenant("a").await, home.create_tenant("b").await];
+    home.run("init").await;
     let pause = home.run("sinks pause hook --json").await.json().remove(0);
     let _sidecar = home.start().ready().await;
     for tenant in &tenants {
@@ -158,7 +159,7 @@ async fn suggested_commands_select_the_tenant() {
     let _sidecar = home.start().ready().await;
     let id = tenant.qualify(&tenant.write(1).await).remove(0);
     tenant.wait_dead(1).await;
-    home.run(&["show", &id]).await.line("hook");
+    home.run(&["show", &id]).await.line("hook/placed: dead");
 
     let selection = format!("--tenant {}", home.tenant_name("a"));
     let status = tenant.run("status").await;
@@ -178,6 +179,7 @@ async fn suggested_commands_select_the_tenant() {
 #[store_test(mongodb, postgres)]
 async fn check_names_the_tenants_with_a_problem() {
     let home = home().await;
+    home.run("init").await;
     home.try_run("check").await.line("tenants: none exists");
     home.assert_fails("tail", "pass --tenant").await;
 
