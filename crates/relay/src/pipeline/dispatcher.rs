@@ -278,7 +278,7 @@ impl Dispatcher {
     pub(crate) fn dispatch(&self, candidates: &[Candidate], source: Source<'_>) -> usize {
         let kind = match source {
             Source::Commit | Source::Listener => PermitKind::Fresh,
-            Source::Pump(_) => PermitKind::Backlog,
+            Source::Pump(_) => self.outbox.permit_kind(candidates.len()),
         };
         let mut intakes: Vec<_> = self
             .sinks
@@ -366,9 +366,13 @@ impl Dispatcher {
         }
     }
 
-    /// Waits until an available sink has capacity for a polled row. A slow sink blocks this only if
-    /// all are slow. Returns `false` if no sink is available. Cancel safe.
-    pub(crate) async fn wait_capacity(&self, candidate: &Candidate) -> bool {
+    /// Waits until an available sink has capacity for the first of the polled `candidates`. A slow
+    /// sink blocks this only if all are slow. Returns `false` if no sink is available. Cancel safe.
+    pub(crate) async fn wait_capacity(&self, candidates: &[Candidate]) -> bool {
+        let Some(candidate) = candidates.first() else {
+            return false;
+        };
+
         // First wait until the completer has few enough outcomes left to write.
         self.outbox.in_flight().wait_capacity().await;
 
@@ -384,14 +388,15 @@ impl Dispatcher {
 
         loop {
             // Give each full worker a moment, so that fast sinks all get the row from this read.
-            if self.any_permit_soon(routes, PermitKind::Backlog).await {
+            let kind = self.outbox.permit_kind(candidates.len());
+            if self.any_permit_soon(routes, kind).await {
                 return true;
             }
 
             // Every worker is full, so wait for the first worker or sequencer that has room.
             let mut waits: Vec<_> = self
                 .available_sinks(routes)
-                .map(|sink| sink.limit().ready(PermitKind::Backlog).boxed())
+                .map(|sink| sink.limit().ready(kind).boxed())
                 .collect();
             for &(sink, sequencer, key) in &sequencers {
                 if sink.is_available() {

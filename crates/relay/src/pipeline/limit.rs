@@ -29,6 +29,9 @@ pub(super) const WAIT_REFILL: Duration = Duration::from_micros(250);
 /// does not block the sink.
 const MIN_ROWS: usize = 2;
 
+/// The most rows that a tenant may have in flight on [light](PermitKind::Light) permits.
+pub(crate) const MAX_LIGHT_ROWS: usize = 32;
+
 /// The part of a sink's capacity that a row may use.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PermitKind {
@@ -37,6 +40,9 @@ pub(crate) enum PermitKind {
     /// For a row that was read from the outbox. A backlog may not use the capacity that is reserved
     /// for fresh rows, so that it does not delay them.
     Backlog,
+    /// For the rows of a tenant that has few. They count as fresh, and do not queue behind the
+    /// backlog of another tenant.
+    Light,
 }
 
 /// The capacity that all sources share to deliver to a sink.
@@ -44,6 +50,18 @@ pub(crate) struct InFlightLimit {
     shared: Arc<Shared>,
     large_read: AsyncMutex<()>,
     lookup: AsyncMutex<()>,
+    pub(crate) tenant_queues: TenantQueues,
+}
+
+/// Counts the tenants that have a backlog queued for a sink with key order.
+#[derive(Clone, Default)]
+pub(crate) struct TenantQueues(Arc<()>);
+
+impl TenantQueues {
+    /// Returns the number of clones of the sink's value.
+    pub(crate) fn count(&self) -> usize {
+        Arc::strong_count(&self.0) - 1
+    }
 }
 
 struct Shared {
@@ -106,6 +124,7 @@ impl InFlightLimit {
             shared: Arc::new(Shared { state, released }),
             large_read: AsyncMutex::default(),
             lookup: AsyncMutex::default(),
+            tenant_queues: TenantQueues::default(),
         }
     }
 
@@ -179,7 +198,7 @@ impl State {
 
         let backlog_rows = (capacity.rows * 3 / 4).max(1);
         let backlog_bytes = capacity.bytes / 4 * 3;
-        let is_fresh = kind == PermitKind::Fresh;
+        let is_fresh = kind != PermitKind::Backlog;
         let has_bytes = if is_fresh {
             // The backlog's excess must not use up the reserve.
             total.bytes - backlog.bytes.saturating_sub(backlog_bytes) < capacity.bytes
@@ -249,6 +268,10 @@ impl Admission<'_> {
 }
 
 impl Permit {
+    pub(super) fn kind(&self) -> PermitKind {
+        self.kind
+    }
+
     pub(crate) fn usage(&self) -> Usage {
         self.usage
     }

@@ -23,6 +23,7 @@ use toa_outbox_core::{
 use super::{
     completer::route_rows,
     in_flight::{Attempts, InFlight},
+    limit::{MAX_LIGHT_ROWS, PermitKind},
     pump_timer::{Activity, PumpTimer},
     stream_progress::StreamProgress,
     worker::SinkHandle,
@@ -96,6 +97,19 @@ impl OutboxState {
     /// Returns the timer, for the tasks that decide when the pumps poll.
     pub(crate) fn timer(&self) -> &Arc<PumpTimer> {
         &self.timer
+    }
+
+    pub(crate) fn is_of_tenant(&self) -> bool {
+        self.registry().database().tenancy().is_some()
+    }
+
+    /// Returns the kind of permit for `rows` that were read from the outbox.
+    pub(crate) fn permit_kind(&self, rows: usize) -> PermitKind {
+        if self.is_of_tenant() && self.in_flight.counts().sending + rows <= MAX_LIGHT_ROWS {
+            PermitKind::Light
+        } else {
+            PermitKind::Backlog
+        }
     }
 
     pub(crate) fn registry(&self) -> &Registry {

@@ -28,13 +28,16 @@ use toa_outbox_core::{
 };
 use tokio::{sync::Notify, time::Instant};
 
-use super::{in_flight::Attempts, sendable::Sendable};
-use keys::{Keys, Loaded};
+use super::{in_flight::Attempts, limit::TenantQueues, sendable::Sendable};
+use keys::{Keys, Loaded, MAX_KEYS};
 
 /// The size of the queued rows at which lookups stop. A sink's outboxes split it evenly, but each
 /// gets at least [`MIN_BYTES`].
 const MAX_BYTES: usize = 8 << 20;
 const MIN_BYTES: usize = 512 << 10;
+/// The budget of a tenant. Those that fill it split [`MAX_BYTES`], if that gives them more.
+const MIN_TENANT_BYTES: usize = 128 << 10;
+const BUDGET_PER_TENANT_KEY: usize = 512;
 
 /// The memory that a queued row needs besides its event.
 const ROW_OVERHEAD: usize = size_of::<Row>() + size_of::<Loaded<Sendable>>();
@@ -115,6 +118,29 @@ pub(crate) fn load(
             is_routed: *remaining != RemainingRoutes::All,
         },
     })
+}
+
+/// A tenant's part of the memory for queued rows. Most tenants have a few rows, and take no part.
+#[derive(Default)]
+pub(crate) struct TenantShare(Option<TenantQueues>);
+
+impl TenantShare {
+    /// Fits the budget of `keys` to their backlog, and to that of the other tenants in `queues`.
+    pub(crate) fn update(&mut self, keys: &mut Keys<Sendable>, queues: &TenantQueues) {
+        if keys.is_drained() {
+            self.0 = None;
+        } else if !keys.wants_rows() {
+            self.0.get_or_insert_with(|| queues.clone());
+        }
+
+        let share = self.0.as_ref().map_or(0, |it| MAX_BYTES / it.count());
+        keys.budget = share.max(MIN_TENANT_BYTES);
+        keys.max_keys = MAX_KEYS.min(keys.budget / BUDGET_PER_TENANT_KEY);
+    }
+
+    pub(crate) fn has_backlog(&self) -> bool {
+        self.0.is_some()
+    }
 }
 
 impl Sequencer {

@@ -61,10 +61,9 @@ pub struct Worker {
     pub driver: Driver,
     pub(crate) limit: InFlightLimit,
     jobs: mpsc::UnboundedSender<Job>,
-    /// One per outbox if the sink has key order. They share a budget of memory.
+    /// One per outbox if the sink has key order. They report its blocked keys. A tenant reports
+    /// its own, and is not listed.
     sequencers: Mutex<Vec<Weak<Sequencer>>>,
-    /// Those whose blocked keys are issues of the sink. A tenant reports its own.
-    reporting: Mutex<Vec<Weak<Sequencer>>>,
     /// Why its ordered streams are blocked. Other processes learn that from the cursors.
     blockages: Mutex<Vec<Weak<Reason>>>,
     log_throttle: Mutex<LogThrottle>,
@@ -107,7 +106,6 @@ impl Workers {
             options,
             jobs,
             sequencers: Mutex::default(),
-            reporting: Mutex::default(),
             blockages: Mutex::default(),
             log_throttle: Mutex::default(),
         });
@@ -142,12 +140,11 @@ impl Worker {
         let max_run = if limits.keeps_order { max_in_flight } else { 1 };
         let sequencer = Arc::new(Sequencer::new(outbox, max_run, max_in_flight, interval));
 
-        if tenancy.is_none() {
-            lock(&self.reporting).push(Arc::downgrade(&sequencer));
+        if tenancy.is_some() {
+            return Some(sequencer);
         }
 
         let mut sequencers = lock(&self.sequencers);
-        sequencers.retain(|other| other.strong_count() > 0);
         sequencers.push(Arc::downgrade(&sequencer));
         for other in sequencers.iter().filter_map(Weak::upgrade) {
             other.share_budget(sequencers.len());
@@ -156,7 +153,7 @@ impl Worker {
     }
 
     pub(crate) fn health_issues(&self) -> Vec<(IssueScope, Reason)> {
-        let sequencers = lock(&self.reporting).clone();
+        let sequencers = lock(&self.sequencers).clone();
         let key_issues = sequencers
             .iter()
             .filter_map(Weak::upgrade)

@@ -22,6 +22,7 @@ use std::{mem, pin::pin, sync::Arc, time::Duration};
 
 use futures::{
     FutureExt, StreamExt,
+    future::OptionFuture,
     future::{BoxFuture, Fuse, FusedFuture},
     stream::FuturesUnordered,
 };
@@ -42,7 +43,7 @@ use crate::pipeline::{
     outbox_state::OutboxState,
     sendable::Sendable,
     sequencer::{
-        Sequencer,
+        Sequencer, TenantShare,
         keys::{Keys, Loaded, SHARE_ROWS, Setback},
     },
     worker::{JobBuilder, SinkHandle},
@@ -130,16 +131,25 @@ impl KeyOrderDelivery {
         let mut limit = MAX_LOOKUP_ROWS;
         let mut parking = FuturesUnordered::new();
         let mut availability = self.sink.driver().availability();
+        let mut share = self.outbox.is_of_tenant().then(TenantShare::default);
 
         loop {
             // Start all work that is possible now.
-            let (needs_permit, needs_lookup) = {
+            let (kind, needs_permit, needs_lookup) = {
                 let lanes = self.lanes.lanes();
                 let keys = &mut *sequencer.lock_keys();
 
-                self.send_ready(keys, sending);
+                let mut kind = PermitKind::Backlog;
+                if let Some(share) = &mut share {
+                    share.update(keys, &self.sink.limit().tenant_queues);
+                    if !share.has_backlog() {
+                        kind = self.outbox.permit_kind(1);
+                    }
+                }
+
+                self.send_ready(keys, kind, sending);
                 if lookup.is_terminated()
-                    && let Some(next) = self.next_lookup(keys, &lanes, limit)
+                    && let Some(next) = self.next_lookup(keys, kind, &lanes, limit)
                 {
                     lookup.set(next.fuse());
                 }
@@ -154,7 +164,7 @@ impl KeyOrderDelivery {
                 // Wake the tasks that wait for room in `keys`, which the steps above may have made.
                 sequencer.wake_waiters();
                 let needs_lookup = keys.needs_lookup() && lookup.is_terminated();
-                (keys.peek_run().is_some(), needs_lookup)
+                (kind, keys.peek_run().is_some(), needs_lookup)
             };
 
             // Wait until some work ends, or more becomes possible.
@@ -165,7 +175,7 @@ impl KeyOrderDelivery {
                 }
                 Some(rows) = parking.next() => sequencer.lock_keys().parked(rows),
                 // The worker has room for the next run.
-                () = self.sink.limit().ready(PermitKind::Backlog), if needs_permit => {}
+                () = self.sink.limit().ready(kind), if needs_permit => {}
                 () = sequencer.wait_woken() => {}
                 _ = availability.changed() => {}
                 // A lookup could not start, for example because the lease has expired. Its renewal
@@ -180,10 +190,11 @@ impl KeyOrderDelivery {
     fn send_ready<'a>(
         &'a self,
         keys: &mut Keys<Sendable>,
+        kind: PermitKind,
         sending: &FuturesUnordered<BoxFuture<'a, ()>>,
     ) {
         let is_available = self.sink.is_available();
-        let mut job = JobBuilder::new(&self.sink, PermitKind::Backlog);
+        let mut job = JobBuilder::new(&self.sink, kind);
 
         while let Some(next) = keys.peek_run() {
             // Give up a run while the sink is down or the lease has expired. A later lookup finds
@@ -267,6 +278,7 @@ impl KeyOrderDelivery {
     fn next_lookup<'a>(
         &'a self,
         keys: &mut Keys<Sendable>,
+        kind: PermitKind,
         lanes: &Lanes,
         limit: usize,
     ) -> Option<impl Future<Output = usize> + use<'a>> {
@@ -295,7 +307,9 @@ impl KeyOrderDelivery {
         Some(async move {
             let try_lookup = || async {
                 // A sink runs one lookup at a time across its outboxes, which bounds the memory.
-                let _turn = self.sink.limit().lock_lookup().await;
+                // The lookup of a light tenant is small, and must not wait for a locked tenant.
+                let turn = (kind != PermitKind::Light).then(|| self.sink.limit().lock_lookup());
+                let _turn = OptionFuture::from(turn).await;
                 lookup
                     .run(&self.outbox, &self.malformed, self.sink.name())
                     .await

@@ -37,6 +37,7 @@ use tokio_util::sync::CancellationToken;
 use crate::pipeline::{
     dispatcher::{Candidate, Dispatcher},
     in_flight::{ReadGuard, Source},
+    limit::MAX_LIGHT_ROWS,
     outbox_state::OutboxState,
     pump_timer::{Activity, PollRange, PollTrigger, TimerSignals},
     worker::{SinkHandle, names_of, routes_to},
@@ -57,6 +58,7 @@ const MAX_REREAD_PAUSE: Duration = Duration::from_secs(1);
 /// The server limits a batch only to 16 MiB, and a pump holds it while it waits for capacity. Pumps
 /// therefore take turns to hold batches above this size, one at a time per sink.
 const LARGE_BATCH_BYTES: usize = 1 << 20;
+const LARGE_TENANT_BATCH_BYTES: usize = 64 << 10;
 
 /// The rows per read. It starts at the first, and grows with the backlog up to the second.
 const MIN_READ_ROWS: u32 = 200;
@@ -468,7 +470,7 @@ impl Pump {
 
         let mut rows = 0;
         // A pump holds its batch while it waits for the sinks. To bound memory, pumps take turns to
-        // hold a batch above `LARGE_BATCH_BYTES`, and this is the lock for that turn.
+        // hold a large batch, and this is the lock for that turn.
         let mut large_read = None;
         while let Some(batch) = batches.next_batch().await? {
             // `adapt` fits the read size to this batch, and returns `true` if that doubled it. Only
@@ -477,7 +479,7 @@ impl Pump {
             // Suspend stall detection, because a slow sink may keep the poll waiting indefinitely.
             let _waiting = self.operation.suspend();
 
-            let is_large = batch.size() > LARGE_BATCH_BYTES;
+            let is_large = self.is_large(&*batch);
             if is_large && large_read.is_none() {
                 large_read = lock_large_read(&sinks).now_or_never();
             }
@@ -513,6 +515,16 @@ impl Pump {
             reading_since = Instant::now();
         }
         Ok((rows, None))
+    }
+
+    /// Returns `true` if holding `batch` needs a turn. A thousand tenants may have a backlog at
+    /// once, so each may hold only a few rows without one.
+    fn is_large(&self, batch: &dyn RowBatch) -> bool {
+        if self.outbox.is_of_tenant() {
+            batch.row_count() > MAX_LIGHT_ROWS || batch.size() > LARGE_TENANT_BATCH_BYTES
+        } else {
+            batch.size() > LARGE_BATCH_BYTES
+        }
     }
 
     /// Decodes and dispatches a batch in chunks, and then routes its scheduled rows. Returns the
@@ -609,7 +621,7 @@ impl Pump {
     async fn send(&self, candidates: &[Candidate], read: &ReadGuard) -> usize {
         let dispatcher = &self.dispatcher;
         let mut sent = 0;
-        while sent < candidates.len() && dispatcher.wait_capacity(&candidates[sent]).await {
+        while dispatcher.wait_capacity(&candidates[sent..]).await {
             let mut count = 0;
             // A key-ordered sink would accept the rows of an expired read.
             if read.is_valid() {

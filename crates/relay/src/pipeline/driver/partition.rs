@@ -102,6 +102,8 @@ pub(super) struct Ended {
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum Group {
     New(FlowId),
+    /// The new messages of the tenants that have few.
+    Light(FlowId),
     Postponed,
     /// These stay apart, so that a poison message does not fail new messages again.
     Retried,

@@ -42,7 +42,7 @@ use crate::pipeline::{completion::Chain, limit::WAIT_REFILL};
 
 /// The number of active keys and rows to park at which offers are refused. As many idle keys are
 /// remembered, and as many polled rows.
-const MAX_KEYS: usize = 10_000;
+pub(super) const MAX_KEYS: usize = 10_000;
 
 /// The number of rows in flight at which no key sends more. It lets the updates fill their batches.
 const MAX_IN_FLIGHT: usize = 4000;
@@ -94,6 +94,8 @@ pub(crate) struct Keys<T> {
     bytes: usize,
     /// The size of the `queue`s at which lookups stop.
     pub(crate) budget: usize,
+    /// [`MAX_KEYS`], or fewer for a tenant.
+    pub(super) max_keys: usize,
     /// The total of the keys' rows in flight.
     in_flight: usize,
     /// Set when a key cannot continue until the results of its rows are stored.
@@ -272,6 +274,7 @@ impl<T> Keys<T> {
             polled: 0,
             bytes: 0,
             budget,
+            max_keys: MAX_KEYS,
             in_flight: 0,
             awaits_results: false,
             max_run,
@@ -283,17 +286,25 @@ impl<T> Keys<T> {
 
     /// Returns `true` if more keys and rows to park may be held.
     pub(crate) fn has_capacity(&self) -> bool {
-        self.active.len() + self.to_park.len() + self.parking < MAX_KEYS
+        self.active.len() + self.to_park.len() + self.parking < self.max_keys
     }
 
     /// Returns `true` if a poll should offer its next row of the key `name` now.
     pub(crate) fn is_ready(&self, name: &str) -> bool {
         let is_open =
             |key: &ActiveKey<T>| key.queue.len() < key.capacity() && key.may_lead(self.polled);
-        // Reading further ahead only takes memory.
-        let has_bytes = self.bytes <= self.budget / 4;
-        let has_room = has_bytes && self.active.get(name).is_none_or(is_open);
+        let has_room = self.wants_rows() && self.active.get(name).is_none_or(is_open);
         self.has_capacity() && (has_room || self.wait_deadline().is_none())
+    }
+
+    /// Returns `false` if reading further ahead would only take memory.
+    pub(super) fn wants_rows(&self) -> bool {
+        self.bytes <= self.budget / 4
+    }
+
+    /// Returns `true` if no row is queued, in flight or about to be looked up.
+    pub(super) fn is_drained(&self) -> bool {
+        self.bytes == 0 && self.in_flight == 0 && !self.needs_lookup()
     }
 
     /// Returns `None` if the keys progress too slowly for a poll to wait for them.
@@ -742,7 +753,7 @@ impl<T> Keys<T> {
     }
 
     fn make_idle(&mut self, name: Arc<str>) {
-        if self.idle.len() >= MAX_KEYS / 2 {
+        if self.idle.len() >= self.max_keys / 2 {
             self.age_idle();
         }
         if let Some(key) = self.remove(&name) {

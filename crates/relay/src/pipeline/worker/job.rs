@@ -117,6 +117,8 @@ impl Job {
 pub(super) struct Reply {
     row: usize,
     routes: RouteSet,
+    /// Whether the row has a [light](PermitKind::Light) permit.
+    pub(super) is_light: bool,
 }
 
 /// Messages that must be sent in this order.
@@ -239,6 +241,7 @@ impl Jobs {
     ) -> impl Iterator<Item = (Message, Reply)> + use<> {
         let active = &mut self.jobs[job];
         let messages = mem::take(&mut rendered.messages);
+        let is_light = active.job.permit.kind() == PermitKind::Light;
         let unacked: RouteSet = messages.iter().map(|(routes, _)| *routes).collect();
 
         // The real size replaces the estimate with which the row was admitted.
@@ -266,9 +269,16 @@ impl Jobs {
             self.submit(index);
         }
 
-        messages
-            .into_iter()
-            .map(move |(routes, message)| (message, Reply { row: index, routes }))
+        messages.into_iter().map(move |(routes, message)| {
+            (
+                message,
+                Reply {
+                    row: index,
+                    routes,
+                    is_light,
+                },
+            )
+        })
     }
 
     /// Records the outcome of a message on each of its routes.

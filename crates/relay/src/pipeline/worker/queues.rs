@@ -156,7 +156,7 @@ impl<'a> Queues<'a> {
     pub(super) fn render_next(&mut self) {
         self.jobs.render_next(|leader, followers| {
             let entry = Entry::new(leader, followers, self.driver);
-            let queue = queue_for(&mut self.by_partition, &entry.message, self.driver);
+            let queue = queue_for(&mut self.by_partition, &entry, self.driver);
             queue.entries.push_back(entry);
         });
     }
@@ -166,7 +166,7 @@ impl<'a> Queues<'a> {
     fn requeue(&mut self, mut run: Run) -> Option<&mut Queue> {
         let leader = run.pop_front()?;
         let entry = Entry::new(leader, run, self.driver);
-        let queue = queue_for(&mut self.by_partition, &entry.message, self.driver);
+        let queue = queue_for(&mut self.by_partition, &entry, self.driver);
         queue.entries.push_front(entry);
         Some(queue)
     }
@@ -180,7 +180,7 @@ impl<'a> Queues<'a> {
 
         let queues = mem::take(&mut self.by_partition).into_values().flatten();
         for entry in queues.flat_map(|(_, queue)| queue.entries) {
-            let queue = queue_for(&mut self.by_partition, &entry.message, self.driver);
+            let queue = queue_for(&mut self.by_partition, &entry, self.driver);
             queue.entries.push_back(entry);
         }
     }
@@ -332,13 +332,17 @@ impl<'a> Queues<'a> {
 
 fn queue_for<'q>(
     by_partition: &'q mut HashMap<String, HashMap<Group, Queue>>,
-    message: &Message,
+    Entry { message, reply, .. }: &Entry,
     driver: &Driver,
 ) -> &'q mut Queue {
+    let group = match driver.group(message) {
+        Group::New(flow) if reply.is_light => Group::Light(flow),
+        group => group,
+    };
     by_partition
         .entry_ref(message.partition())
         .or_default()
-        .entry(driver.group(message))
+        .entry(group)
         .or_default()
 }
 
