@@ -28,6 +28,8 @@ nav:
       - Consuming events: guides/consuming.md
       - Ordering: guides/ordering.md
       - Routing: guides/routing.md
+      - Tenants: guides/tenants.md
+      - Merging the sidecars of tenants: guides/tenants-migration.md
       - Backfilling and erasing data: guides/recipes.md
       - Migration tools: guides/migration-tools.md
       - Switching from Debezium: guides/debezium.md
