@@ -1,9 +1,12 @@
 //! Events that belong to a tenant.
 
 mod commands;
+mod fairness;
 mod identity;
 mod isolation;
 mod lifecycle;
+mod migration;
+mod privileges;
 mod registry;
 
 use test_support::{Fixture, Sidecar, TIMEOUT, eventually, features::health::metric};
