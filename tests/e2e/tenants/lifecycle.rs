@@ -52,6 +52,17 @@ async fn new_tenant_is_woken_by_its_first_row() {
     assert_delivers(&home.create_tenant("second").await, 3).await;
 }
 
+#[store_test(mongodb)]
+async fn sweep_does_not_warn_about_the_indexes_of_a_new_tenant() {
+    let home = home().await;
+    let tenant = home.create_tenant("a").await;
+    tenant.write(1).await;
+
+    let sidecar = home.start().ready().await;
+    tenant.wait_published().await;
+    assert_eq!(sidecar.logs("index is missing"), [""; 0]);
+}
+
 #[store_test(mongodb, postgres)]
 async fn tenant_sleeps_and_wakes_without_duplicates() {
     let home = home().await;

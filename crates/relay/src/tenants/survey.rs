@@ -71,7 +71,8 @@ impl Survey {
                 continue;
             };
             snapshot.check_format(&table)?;
-            if snapshot.manifest(&table).is_none() {
+            let is_new = snapshot.manifest(&table).is_none();
+            if is_new {
                 match database
                     .sample_contents(&table, KnownSchema::Unknown)
                     .await?
@@ -88,9 +89,17 @@ impl Survey {
                 table,
                 ..OutboxSurvey::default()
             };
-            let has_rows = outbox.count(&store, snapshot, limits).await?;
-            let has_work = has_rows || needs_upkeep(&store, snapshot).await?;
-            survey.needs_relay |= has_work && !snapshot.records(&outbox.table).is_empty();
+            if is_new {
+                // It may lack the indexes that the cheaper check needs, which would log a warning.
+                outbox.count(&store, snapshot, true, limits).await?;
+            } else {
+                let until = snapshot.now().saturating_add(millis(limits.horizon));
+                let has_rows = store.may_have_work(until).await?;
+                outbox.count(&store, snapshot, has_rows, limits).await?;
+
+                let has_work = has_rows || needs_upkeep(&store, snapshot).await?;
+                survey.needs_relay |= has_work && !snapshot.records(&outbox.table).is_empty();
+            }
             survey.outboxes.push(outbox);
         }
         Ok(survey)
@@ -98,20 +107,19 @@ impl Survey {
 }
 
 impl OutboxSurvey {
-    /// Fills in the counts. Returns `true` if a row is outstanding, or will be within the horizon.
+    /// Fills in the counts. Those of the backlog stay zero unless the outbox `may_have_rows`.
     async fn count(
         &mut self,
         store: &StoreRef,
         snapshot: &RegistrySnapshot,
-        SurveyLimits { horizon, max_count }: SurveyLimits,
-    ) -> Result<bool> {
-        let until = snapshot.now().saturating_add(millis(horizon));
-        let has_rows = store.may_have_work(until).await?;
+        may_have_rows: bool,
+        SurveyLimits { max_count, .. }: SurveyLimits,
+    ) -> Result<()> {
         let has_dead = store.stats(RowFilter::AnyDead, 1).await?.rows > 0;
         let has_waiting = store.has_waiting_rows().await?;
 
         let mut new = BacklogStats::default();
-        if has_rows {
+        if may_have_rows {
             new = store.stats(RowFilter::New, max_count).await?;
             self.backlog = store.stats(RowFilter::Partial, max_count).await?;
         }
@@ -141,7 +149,7 @@ impl OutboxSurvey {
             }
             self.sinks.push(sink);
         }
-        Ok(has_rows)
+        Ok(())
     }
 }
 
