@@ -2,7 +2,8 @@
 
 use bson::doc;
 use test_support::{
-    EVENT, TIMEOUT, event, eventually, features::seeded::scheduled, now_millis, store_test, with,
+    EVENT, OUTBOX, TIMEOUT, event, eventually, features::seeded::scheduled, now_millis, store_test,
+    with,
 };
 
 use super::{assert_delivers, home, wait_tenants};
@@ -118,6 +119,24 @@ async fn dropped_tenant_is_forgotten_and_not_recreated() {
     assert_eq!(home.run("status --json").await.json()[0]["tenants"], 1);
 
     assert_delivers(&home.create_tenant("b").await, 1).await;
+}
+
+/// With these timers, the relay of the former database is still running when the rows arrive.
+#[store_test(mongodb)]
+async fn recreated_tenant_gets_a_retention() {
+    let home = home().await.with_default_timers();
+    let tenant = home.create_tenant("a").await;
+    let _sidecar = home.start().ready().await;
+    assert_delivers(&tenant, 1).await;
+
+    home.drop_tenant("a").await;
+    assert_delivers(&tenant, 3).await;
+    let manifest = eventually(TIMEOUT, "the outbox has a manifest", async || {
+        let record = tenant.store.record(&doc! { "outbox": OUTBOX }).await;
+        record.filter(|record| record.contains_key("adopted"))
+    })
+    .await;
+    assert_eq!(manifest.get("adopted"), Some(&true.into()));
 }
 
 #[store_test(mongodb, postgres)]

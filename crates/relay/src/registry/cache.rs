@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use toa_outbox_core::error::Result;
+use toa_outbox_core::error::{Error, Result};
 use tokio::sync::{Mutex, watch};
 
 use crate::registry::{Registry, RegistrySnapshot};
@@ -102,9 +102,19 @@ impl RegistryCache {
     ///
     /// Call it between reading rows and updating them. An older snapshot may lack a sink that was
     /// registered before the rows were committed, and the update would complete them without it.
-    /// Fails if the outbox has been migrated to a format that this release must not write.
+    /// Fails if the outbox has been migrated to a format that this release must not write, or is
+    /// a tenant's and has lost its manifest.
     pub(crate) async fn sync_routes(&self, outbox: &str) -> Result<()> {
         let current = self.registry.load_routes(outbox).await?;
+
+        // A tenant's manifest is not restored. If rows finished before the next relay has written
+        // one, that would take them for someone's history, and never expire any.
+        let database = self.registry.database();
+        if database.tenancy().is_some() && current.manifest(outbox).is_none() {
+            let problem = format!("{outbox} has lost its manifest, as in a dropped database");
+            return Err(Error::unsupported(database.name(), problem));
+        }
+
         if !current.has_same_routes(&self.snapshot(), outbox) {
             self.refresh().await?;
         }
