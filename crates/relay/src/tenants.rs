@@ -127,6 +127,7 @@ impl Tenants {
         loop {
             for Hint { database, outbox } in feed.next().await? {
                 if let Some(tenant) = self.directory.parse(&database) {
+                    self.roster.record_hint(&tenant);
                     self.wake(&tenant, Wake::Insert(outbox));
                 }
             }
@@ -140,10 +141,14 @@ impl Tenants {
     }
 
     /// Has all tenants swept after each rebalance, because hints are ignored without a lease.
-    async fn follow_lanes(&self) {
+    /// Wakes the active ones at once, because a sweep can take minutes on a busy instance.
+    async fn follow_lanes(self: &Arc<Self>) {
         let mut lanes = self.home.lanes.clone();
         loop {
             lanes.changed().await;
+            for tenant in self.roster.recently_hinted() {
+                self.wake(&tenant, Wake::Sweep);
+            }
             self.roster.sweep_all_now();
         }
     }

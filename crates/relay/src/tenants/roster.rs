@@ -20,7 +20,7 @@ pub(super) enum Wake {
     Insert(String),
     /// An operator has changed something.
     Request,
-    /// The sweep has found work.
+    /// The sweep has found work, or a former owner may have left some.
     Sweep,
 }
 
@@ -72,6 +72,8 @@ pub(super) struct Entry {
     pub(super) swept_at: Instant,
     sweep_at: Instant,
     found_at: Instant,
+    /// When it last had an insert, whichever instance owned it then.
+    hinted_at: Option<Instant>,
 }
 
 impl Entry {
@@ -85,6 +87,7 @@ impl Entry {
             swept_at: now,
             sweep_at: now,
             found_at: now,
+            hinted_at: None,
         }
     }
 }
@@ -154,6 +157,22 @@ impl Roster {
         });
         signals.add(cause);
         Some(entry.signals.insert(signals).clone())
+    }
+
+    pub(super) fn record_hint(&self, tenant: &Tenant) {
+        let mut entries = lock(&self.entries);
+        let entry = entries.entry(tenant.clone()).or_insert_with_key(Entry::new);
+        entry.hinted_at = Some(Instant::now());
+    }
+
+    /// Returns the tenants that are asleep here, and have had an insert within a sweep period.
+    pub(super) fn recently_hinted(&self) -> Vec<Tenant> {
+        let is_recent = |hinted_at: Instant| hinted_at.elapsed() < self.sweep_period;
+        lock(&self.entries)
+            .iter()
+            .filter(|(_, entry)| entry.signals.is_none() && entry.hinted_at.is_some_and(is_recent))
+            .map(|(tenant, _)| tenant.clone())
+            .collect()
     }
 
     /// Records that the relay of `tenant` is running.
