@@ -145,8 +145,7 @@ impl Outboxes {
 
     /// Returns `true` if the database is a home, and only its tenants have outboxes.
     pub(crate) fn are_in_tenants(&self, config: &Config) -> bool {
-        let is_home = config.process.tenants.is_some() && self.database.tenancy().is_none();
-        is_home && self.handles.is_empty() && self.skipped.is_empty()
+        config.is_home(&self.database) && self.handles.is_empty() && self.skipped.is_empty()
     }
 
     /// Fails if a command for rows needs the `argument` that selects a tenant.

@@ -125,9 +125,8 @@ impl Sidecar {
         // `outlast_outage` retries a step while the database is down. Meanwhile, `report` shows the
         // error in the health endpoint, with 0 outboxes attached.
         let report = |error| health.set_outboxes(0, &[error]);
-        // Unlike other databases, a home needs no outbox.
         let directory = config.directory(database)?;
-        let checked_as = directory.as_ref().map_or(role, |_| RelayRole::Declaring);
+        let checked_as = config.checked_role(database);
         let claim = async || attach::claim(database, settings, checked_as).await;
         let (guard, cache) = outlast_outage(report, claim).await?;
 

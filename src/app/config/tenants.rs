@@ -1,6 +1,6 @@
 //! What the setting `tenants` requires of the others, and which database a command applies to.
 
-use toa_outbox_core::{
+use toa_outbox_core::{store::RelayRole, 
     error::Result, model::canonical::short_digest, routing::format::Renderer, store::DatabaseRef,
 };
 use toa_outbox_relay::tenants::directory::Directory;
@@ -52,11 +52,25 @@ impl Config {
         Err(self.layer.error("tenant", tenant.as_str(), problem))
     }
 
+    /// Returns `true` if `database` is the home of `tenants`.
+    pub(crate) fn is_home(&self, database: &DatabaseRef) -> bool {
+        self.process.tenants.is_some() && database.tenancy().is_none()
+    }
+
+    /// Returns the role whose needs `database` must meet at startup. A home needs no outbox.
+    pub(crate) fn checked_role(&self, database: &DatabaseRef) -> RelayRole {
+        if self.is_home(database) {
+            RelayRole::Declaring
+        } else {
+            self.role()
+        }
+    }
+
     /// Returns the tenants of `database`, or `None` if it is not their home.
     pub(crate) fn directory(&self, database: &DatabaseRef) -> Result<Option<Directory>> {
         let patterns = self.process.tenants.as_ref();
         patterns
-            .filter(|_| database.tenancy().is_none())
+            .filter(|_| self.is_home(database))
             .map(|patterns| Directory::new(database, patterns))
             .transpose()
     }

@@ -190,6 +190,7 @@ async fn check_names_the_tenants_with_a_problem() {
     check.line("tenants: found 1");
     assert!(!check.stdout.contains("no outbox"), "{}", check.stdout);
 
+    tenant.run("check").await;
     tenant.run("sinks pause hook").await;
     home.run("check")
         .await

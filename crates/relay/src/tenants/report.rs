@@ -113,7 +113,9 @@ impl Census {
                 let relay = entry.signals.as_ref().and_then(|it| it.relay.get());
                 let relay = relay.and_then(Weak::upgrade);
                 let failure = entry.failure.as_ref().map(|(cause, _)| cause);
-                let failure = failure.or(entry.survey.as_ref().err());
+                // A relay that has started knows better than a sweep, which may only be slow.
+                let unswept = entry.survey.as_ref().err().filter(|_| relay.is_none());
+                let failure = failure.or(unswept);
 
                 for worker in home.workers() {
                     let mut issues = relay
