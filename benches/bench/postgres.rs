@@ -278,8 +278,8 @@ impl<D: Destination> Db for PostgresDb<D> {
     async fn seed_keys(&self, count: usize, keys: Keys) {
         let insert = "INSERT INTO outbox (name, msg_key, payload)
             SELECT * FROM unnest($1::text[], $2::text[], $3::text[]::json[])";
-        // Within one transaction, each increment of a key's counter visits all its earlier versions.
-        // Committing each batch keeps the cost of a hot key linear.
+        // Within one transaction, each increment of a key's counter visits all its earlier
+        // versions. Committing each batch keeps the cost of a hot key linear.
         for events in keys.batches(count, BATCH_SIZE) {
             let query = sqlx::query(AssertSqlSafe(self.qualify(insert, "outbox")))
                 .bind(Vec::from_iter(events.iter().map(|event| event.name)))

@@ -388,7 +388,11 @@ impl Inspection {
             settings: &config.settings,
             snapshot,
             // Whether the relay declares its outboxes or discovers them.
-            role: if self.outboxes.is_empty() { config.checked_role(database) } else { config.role() },
+            role: if self.outboxes.is_empty() {
+                config.checked_role(database)
+            } else {
+                config.role()
+            },
             // Whether the settings are those of a service with a built-in relay, not a sidecar's.
             is_service: self.is_service(config),
             sinks: config

@@ -1,6 +1,5 @@
 //! A MongoDB database: its topology, its outboxes and the user's privileges.
 
-use crate::error::standalone_error;
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
@@ -30,6 +29,7 @@ use super::{
     feed::change_stream::InsertStream,
     schema::{catalog, operators, sharding},
 };
+use crate::error::standalone_error;
 
 /// Commits are stalled once the last one that a majority has is this old.
 const MAX_MAJORITY_LAG: Duration = Duration::from_secs(5);
@@ -155,7 +155,7 @@ impl Database for MongoDatabase {
             ));
         }
 
-        if let Err(error) = documents::check_access(&self.database()).await {
+        if let Err(error) = documents::check_access(self).await {
             failures.push((IssueKind::Privileges, error));
         }
 

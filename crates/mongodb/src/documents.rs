@@ -2,13 +2,12 @@
 
 mod commands;
 
-use crate::error::MongoErrorExt;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bson::{Bson, DateTime, Document, doc, oid::ObjectId};
 use mongodb::{
-    Collection, Database, IndexModel,
+    Collection, IndexModel,
     options::{CollectionOptions, IndexOptions, ReadConcern, WriteConcern},
 };
 use toa_outbox_core::{
@@ -37,6 +36,7 @@ use super::{
     },
     schema::{access, access::WriteKind, ddl},
 };
+use crate::error::MongoErrorExt;
 
 const GROUPS_COLLECTION: &str = "outbox_members";
 
@@ -363,8 +363,12 @@ pub fn ttl_index(retention: Duration) -> IndexModel {
 }
 
 /// Checks access to the membership collection and the registry, which every relay writes.
-pub(super) async fn check_access(database: &Database) -> Result<()> {
-    access::check(database, GROUPS_COLLECTION, WriteKind::Upsert).await?;
+pub(super) async fn check_access(handle: &MongoDatabase) -> Result<()> {
+    let database = &handle.database();
+    // The groups of a tenant are in its home.
+    if handle.tenancy.is_none() {
+        access::check(database, GROUPS_COLLECTION, WriteKind::Upsert).await?;
+    }
     access::check(database, REGISTRY_COLLECTION, WriteKind::Upsert).await?;
     access::check(database, REGISTRY_COLLECTION, WriteKind::Remove).await
 }

@@ -41,7 +41,6 @@ mod tests;
 
 use std::{fmt::Display, sync::Arc, time::Duration};
 
-use crate::registry::{cache::RegistryCache, snapshot::REGISTRY_MAX_AGE};
 use bson::{DateTime, Document, deserialize_from_document};
 use futures::{FutureExt, future::BoxFuture};
 use toa_outbox_core::{
@@ -54,6 +53,7 @@ use toa_outbox_core::{
     util::clock::{BootInstant, millis},
 };
 
+use crate::registry::{cache::RegistryCache, snapshot::REGISTRY_MAX_AGE};
 use records::{Lossless, OutboxRecord, SinkControls, StoredRoute, StoredSink, StreakRecord};
 
 pub(crate) use consumers::ConsumerHistory;

@@ -16,6 +16,7 @@ pub mod directory;
 mod gauges;
 pub mod overview;
 mod report;
+mod restore;
 mod roster;
 pub mod survey;
 mod sweep;

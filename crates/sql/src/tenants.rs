@@ -86,6 +86,7 @@ struct Sequence {
     /// `None` until it is first used.
     value: Option<i64>,
     advanced_at: Option<Instant>,
+    is_readable: bool,
 }
 
 impl Sequence {
@@ -109,6 +110,11 @@ impl HintFeed for SequenceFeed {
         }
         self.poll(|_| true).await
     }
+
+    fn forbidden(&self) -> BTreeSet<Hint> {
+        let forbidden = self.sequences.values().filter(|it| !it.is_readable);
+        forbidden.map(|sequence| sequence.hint.clone()).collect()
+    }
 }
 
 impl SequenceFeed {
@@ -117,7 +123,8 @@ impl SequenceFeed {
         // No index helps with a suffix.
         let sql = format!(
             "SET LOCAL enable_seqscan = on; \
-             SELECT c.oid::bigint, nspname::text, relname::text \
+             SELECT c.oid::bigint, nspname::text, relname::text, \
+               coalesce(has_sequence_privilege(c.oid, 'SELECT, USAGE'), true)::int::bigint \
              FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace \
              WHERE relkind = 'S' AND relname LIKE '%outbox{SEQUENCE_SUFFIX}' AND {IS_OTHER_SCHEMA}"
         );
@@ -140,11 +147,13 @@ impl SequenceFeed {
                 .sequences
                 .remove(&oid)
                 .filter(|known| known.hint == hint);
-            let sequence = known.unwrap_or(Sequence {
+            let mut sequence = known.unwrap_or(Sequence {
                 hint,
                 value: None,
                 advanced_at: None,
+                is_readable: true,
             });
+            sequence.is_readable = record.int(3)? == 1;
             listed.insert(oid, sequence);
         }
 

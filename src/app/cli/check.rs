@@ -89,7 +89,7 @@ async fn check_tenants(directory: &Directory, report: &mut Report) {
     let privileges = "give the relay the privileges in docs/guides/tenants-migration.md";
 
     if let Err(error) = directory.check_hints().await {
-        let cause = format!("every tenant has to be polled: {error}");
+        let cause = format!("new rows are noticed late: {error}");
         report
             .issues
             .push(issue(Severity::Warning, "tenants", cause, privileges));

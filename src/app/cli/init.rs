@@ -132,8 +132,11 @@ impl Init {
     pub(super) async fn run(mut self, options: &Options) -> CliResult {
         let mut config = options.load_config()?;
         if self.moved.is_given() {
-            let output = Output::best_effort(options.json);
-            return self.moved.run(&config.connect().await?, output).await;
+            let database = config.connect().await?;
+            return match config.directory(&database)? {
+                Some(directory) => self.moved.run_for_all(&directory, options).await,
+                None => self.moved.run(&database, options).await,
+            };
         }
 
         let kind = self.store_kind(&mut config)?;

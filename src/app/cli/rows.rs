@@ -14,6 +14,7 @@ use toa_outbox_core::{
 use toa_outbox_relay::admin::{
     delivery::{NO_SINK, WAITING_FOR_KEY},
     details::{RowDetails, row_details},
+    lookup::find_tenant,
     preview::{Rendered, body_json},
     rows::{Listing, NO_MATCH_HINT},
 };
@@ -25,9 +26,11 @@ use super::{
     output::{Column, Output, or_dash},
     target::Target,
 };
-use crate::app::config::Config;
-use crate::app::{config::mask_uris, outboxes::Outboxes, timeline};
-use toa_outbox_relay::admin::lookup::find_tenant;
+use crate::app::{
+    config::{Config, mask_uris},
+    outboxes::Outboxes,
+    timeline,
+};
 
 /// The row selection that `list`, `replay` and `discard` share.
 #[derive(Args)]

@@ -42,7 +42,8 @@ impl Config {
     }
 
     /// Connects to the database or the selected tenant, failing fast if no server responds. On
-    /// MongoDB, the returned handle uses the driver's longer timeout, so that it survives an election.
+    /// MongoDB, the returned handle uses the driver's longer timeout, so that it survives an
+    /// election.
     pub(crate) async fn connect(&self) -> Result<DatabaseRef> {
         self.connect_fail_fast().await?.probe().await?;
         self.select_tenant(self.connect_lazy().await?).await

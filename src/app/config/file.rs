@@ -193,6 +193,7 @@ mod tests {
         include_str!("../../../docs/guides/ordering.md"),
         include_str!("../../../docs/guides/routing.md"),
         include_str!("../../../docs/guides/tenants.md"),
+        include_str!("../../../docs/guides/tenants-migration.md"),
         include_str!("../../../docs/stores/entity-changes.md"),
         include_str!("../../../docs/stores/sql.md"),
         include_str!("../../../docs/sinks/overview.md"),

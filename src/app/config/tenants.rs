@@ -1,7 +1,10 @@
 //! What the setting `tenants` requires of the others, and which database a command applies to.
 
-use toa_outbox_core::{store::RelayRole, 
-    error::Result, model::canonical::short_digest, routing::format::Renderer, store::DatabaseRef,
+use toa_outbox_core::{
+    error::Result,
+    model::canonical::short_digest,
+    routing::format::Renderer,
+    store::{DatabaseRef, RelayRole},
 };
 use toa_outbox_relay::tenants::directory::Directory;
 

@@ -1,7 +1,7 @@
 //! The `tenant` parameter, which makes any page or action apply to one tenant.
 //!
-//! Links and forms must pass it on, or an action for one tenant would apply to all. They get it from
-//! the scope in which their page is [rendered](Site::render).
+//! Links and forms must pass it on, or an action for one tenant would apply to all. They get it
+//! from the scope in which their page is [rendered](Site::render).
 
 use std::{
     collections::VecDeque,

@@ -3,6 +3,9 @@
 pub(super) mod summary;
 
 use std::{collections::BTreeMap, fmt::Display, sync::Arc};
+
+use maud::{Markup, html};
+use serde_json::json;
 use toa_outbox_core::{
     error::Result,
     model::{issue::SinkState, pause::Pause},
@@ -11,9 +14,6 @@ use toa_outbox_core::{
         variant::unknown_variant,
     },
 };
-
-use maud::{Markup, html};
-use serde_json::json;
 use toa_outbox_relay::{
     admin::status::Status,
     health::{SinkHealth, UnboundSink},

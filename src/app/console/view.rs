@@ -1,6 +1,9 @@
 //! The [`View`] trait, the navigation and shared HTML helpers.
 
 use std::{fmt::Display, sync::Arc};
+
+use axum::{Router, extract::State, response::Response, routing::get};
+use maud::{Markup, html};
 use toa_outbox_core::{
     error::Result,
     model::{
@@ -10,9 +13,6 @@ use toa_outbox_core::{
     store::inspect::{DeliveryState, cause},
     util::{clock::format_millis, variant::unknown_variant},
 };
-
-use axum::{Router, extract::State, response::Response, routing::get};
-use maud::{Markup, html};
 
 use super::{
     Console, Site,

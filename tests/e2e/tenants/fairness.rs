@@ -13,8 +13,16 @@ const MAX_OVERTAKING: usize = 500;
 /// Writes one row while another tenant has a backlog, and counts the deliveries that precede it.
 async fn assert_passes_backlog(options: &str, new_row: fn(usize) -> Document) {
     let options = format!("{options}\nrate_limit = {{ requests = 20, per = '1s' }}");
-    let home = Fixture::empty().await.with_tenants().with_sink("hook", &options);
-    let (busy, quiet) = (home.create_tenant("busy").await, home.create_tenant("quiet").await);
+    let home = Fixture::empty()
+        .await
+        .with_tenants()
+        .with_sink("hook", &options);
+    let (busy, quiet) = (
+        home.create_tenant("busy").await,
+        home.create_tenant("quiet").await,
+    );
+    // Building indexes can take long on a busy server.
+    let (busy, quiet) = (busy.init().await, quiet.init().await);
     busy.insert_all((0..2000).map(new_row).collect()).await;
 
     let _sidecar = home.start().ready().await;

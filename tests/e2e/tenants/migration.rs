@@ -388,11 +388,52 @@ async fn declared_outbox_is_handed_over_with_its_backlog() {
     let ids = tenant.qualify(&tenant.write(3).await);
     let _shared = home.start().ready().await;
     let remove = format!("sinks remove hook --outbox {OUTBOX}");
+    wait_status(&home, &remove).await;
     assert!(GUIDE.contains(&remove.replace("hook", "amqp")));
     tenant.run(&remove).await;
 
     home.wait_received("hook", &ids).await;
     tenant.wait_published().await;
+}
+
+#[store_test(mongodb, postgres)]
+async fn rows_wait_while_a_sink_selects_the_old_names() {
+    let mut home = home().await;
+    let corrected = home.clone();
+    let old_names = format!("events = ['{}.orders.*']", home.tenant_name("a"));
+    home.config = home.sink("hook", &old_names);
+    let single = create_single(&home, "a", Names::AfterDatabase).await;
+    assert!(single.start().ready().await.stop().await.success());
+
+    let tenant = home.tenant("a");
+    let ids = tenant.qualify(&tenant.write(3).await);
+    let shared = home.start().ready().await;
+    shared.wait_for_log("sink hook had events of").await;
+    wait_status(&home, "sink hook had events of").await;
+    assert!(shared.stop().await.success());
+
+    let _shared = corrected.start();
+    home.wait_received("hook", &ids).await;
+}
+
+#[store_test(mongodb, postgres)]
+async fn outboxes_that_would_share_a_name_are_refused() {
+    let home = home().await;
+    let single = create_single(&home, "a", Names::Shared).await;
+    single
+        .run("init billing_outbox --name billing.orders")
+        .await;
+
+    let tenant = home.tenant("a");
+    let ids = tenant.qualify(&tenant.write(3).await);
+    let _shared = home.start().ready().await;
+    wait_status(&home, "would both publish as").await;
+    assert!(home.received("hook").is_empty());
+
+    tenant
+        .run("init billing_outbox --name billing.invoices")
+        .await;
+    home.wait_received("hook", &ids).await;
 }
 
 #[test]

@@ -72,6 +72,8 @@ async fn assert_nothing_is_denied(relay: &Fixture, suffix: &str, sidecar: Sideca
     for (fixture, command) in [
         (relay, "status"),
         (&tenant, "status"),
+        (relay, "check"),
+        (&tenant, "check"),
         (&tenant, "replay --sink hook --state delivered"),
         (&tenant, "sinks pause hook"),
         (relay, "sinks pause hook"),
@@ -132,4 +134,13 @@ async fn documented_grants_cover_present_and_later_tenants() {
     assert_delivers(&admin.create_tenant("default").await, 3).await;
 
     assert_nothing_is_denied(&relay, "granted", sidecar).await;
+
+    let sequence = format!("\"{}\".orders_outbox_id_seq", admin.tenant_name("granted"));
+    admin
+        .execute(&format!("REVOKE ALL ON {sequence} FROM {}", user.name))
+        .await;
+    relay
+        .try_run("check")
+        .await
+        .line("may not read the id sequence of 1 outbox");
 }

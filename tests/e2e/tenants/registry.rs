@@ -2,6 +2,7 @@
 
 use bson::{Document, doc};
 use futures::TryStreamExt;
+use mongodb::Client;
 use test_support::{Fixture, OUTBOX, Store, TIMEOUT, eventually, store_test};
 
 use super::{assert_delivers, home, isolation::wait_problem, wait_tenants};
@@ -15,19 +16,18 @@ async fn copy(home: &Fixture, from: &str, to: &str) {
             .await;
     };
 
-    let client = database.client();
     for name in [OUTBOX, "outbox_sinks"] {
-        let source = client.database(&from).collection::<Document>(name);
-        let documents: Vec<_> = source
-            .find(doc! {})
-            .await
-            .unwrap()
-            .try_collect()
-            .await
-            .unwrap();
-        let target = client.database(&to).collection::<Document>(name);
-        target.insert_many(documents).await.unwrap();
+        copy_collection(database.client(), name, &from, &to).await;
     }
+}
+
+async fn copy_collection(client: &Client, name: &str, from: &str, to: &str) {
+    let source = client.database(from).collection::<Document>(name);
+    let cursor = source.find(doc! {}).await.unwrap();
+    let documents: Vec<_> = cursor.try_collect().await.unwrap();
+
+    let target = client.database(to).collection::<Document>(name);
+    target.insert_many(documents).await.unwrap();
 }
 
 #[store_test(mongodb, postgres)]
@@ -119,4 +119,52 @@ async fn copy_with_unfinished_rows_waits_for_init() {
 
     restored.run("init --restored").await;
     home.wait_received("hook", &restored.qualify(&ids)).await;
+}
+
+#[store_test(mongodb)]
+async fn rows_that_are_copied_before_their_manifest_are_not_sent() {
+    let home = home().await;
+    let original = home.create_tenant("a").await;
+    let sidecar = home.start().ready().await;
+    assert_delivers(&original, 1).await;
+    original.run("sinks pause hook").await;
+    wait_problem(&home, "a", "paused").await;
+    sidecar.stop().await;
+    original.write(2).await;
+
+    let sidecar = home.start().ready().await;
+    let (from, to) = (home.tenant_name("a"), home.tenant_name("copy"));
+    copy_collection(home.mongo().client(), OUTBOX, &from, &to).await;
+    sidecar.wait_for_log("wait for the end of a restore").await;
+
+    copy_collection(home.mongo().client(), "outbox_sinks", &from, &to).await;
+    eventually(TIMEOUT, "the copy needs a decision", async || {
+        home.run("status").await.stdout.contains("init --restored")
+    })
+    .await;
+    assert_eq!(home.received("hook").len(), 1);
+}
+
+#[store_test(postgres)]
+async fn one_command_restores_the_tenants_of_a_renamed_database() {
+    let home = home().await;
+    let tenants = [home.create_tenant("a").await, home.create_tenant("b").await];
+    let mut ids = Vec::new();
+    for tenant in &tenants {
+        ids.extend(tenant.qualify(&tenant.write(2).await));
+        let former = format!("former.{}", tenant.settings["TENANT"]);
+        let rename = |manifest: &mut Document| drop(manifest.insert("database", &former));
+        tenant
+            .store
+            .edit_record(&doc! { "outbox": OUTBOX }, &rename)
+            .await;
+    }
+    let _sidecar = home.start().ready().await;
+    eventually(TIMEOUT, "both tenants wait", async || {
+        home.run("status").await.stdout.contains("2 with a problem")
+    })
+    .await;
+
+    home.run("init --restored").await;
+    home.wait_received("hook", &ids).await;
 }

@@ -1,6 +1,5 @@
 //! Connects to MongoDB, and explains connection errors.
 
-use crate::error::{MongoErrorExt, store_error};
 use std::{path::PathBuf, time::Duration};
 
 use mongodb::{
@@ -14,6 +13,7 @@ use toa_outbox_core::{
 };
 
 use super::{clients::MongoDatabase, tls, url};
+use crate::error::{MongoErrorExt, store_error};
 
 /// Server selection timeout for the first request to MongoDB.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);

@@ -8,8 +8,10 @@ use std::borrow::Cow;
 use percent_encoding::percent_decode_str;
 use toa_outbox_core::{
     error::Result,
-    routing::cloud_event::row_id_of,
-    routing::tenant::{Tenant, TenantPatterns},
+    routing::{
+        cloud_event::row_id_of,
+        tenant::{Tenant, TenantPatterns},
+    },
     store::StoredId,
 };
 

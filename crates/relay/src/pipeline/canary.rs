@@ -14,8 +14,7 @@ use toa_outbox_core::{
         row::RowId,
     },
     sink::Outcome,
-    store::DatabaseRef,
-    store::sanitize_error,
+    store::{DatabaseRef, sanitize_error},
     telemetry::log::Escaped,
 };
 

@@ -38,6 +38,11 @@ impl Move {
         format!("its rows wait, because it belongs to the database {from} but is in {to}")
     }
 
+    /// Returns `true` if the schema has moved together with its PostgreSQL database.
+    pub fn keeps_schema(&self, schema: &str) -> bool {
+        self.from.ends_with(&format!(".{schema}"))
+    }
+
     /// Returns the namespace of a copy's outboxes. That is the `derived` one, preceded by the
     /// database if it is a schema that the original has too.
     fn namespace(&self, derived: &str) -> String {
@@ -111,13 +116,14 @@ impl RegistrySnapshot {
     }
 
     /// Fails if a relay must not send the rows of `outbox` under the name `component`: the outbox
-    /// has moved or has another home, or it is a copy and the relay still has the name of its original.
+    /// has moved or has another home, or it is a copy and the relay still has the name of its
+    /// original.
     pub(crate) fn check_origin(&self, outbox: &str, component: &str) -> Result<()> {
         self.check_unmoved(outbox)?;
         self.check_home()?;
         // All tenants have the same names.
         if self.inheritance.is_some() {
-            return Ok(());
+            return self.check_distinct(outbox);
         }
 
         let original = self
@@ -139,7 +145,7 @@ impl RegistrySnapshot {
 /// An outbox that has moved. Its table may be gone or, without a record, only be named like one.
 pub struct MovedOutbox {
     pub store: StoreRef,
-    moved: Move,
+    pub moved: Move,
 }
 
 /// What [`Registry::accept_copy`] has done.

@@ -18,12 +18,13 @@ use toa_outbox_core::{
     error::{Error, Result},
     lease::group::snapshot::MembershipSnapshot,
     model::route::RouteId,
-    routing::{selector::Selector, tenant::Tenant},
+    routing::{routes::covers, selector::Selector, tenant::Tenant},
     store::{DatabaseRef, tenants::Tenancy},
+    telemetry::command::CliCommand,
 };
 
 use super::{
-    Inheritance, RegistrationId, Registry, RegistrySnapshot,
+    Inheritance, RegistrationId, Registry, RegistrySnapshot, SinkRecord,
     cache::RegistryCache,
     records::{HomeLink, Lossless, StoredSink, Tombstone, WakeRequest},
 };
@@ -37,7 +38,13 @@ impl RegistrySnapshot {
 
     /// Adds what `tenant` inherits from its `home`, which takes precedence.
     pub(super) fn inherit(&mut self, tenant: &Tenant, home: &Self) {
+        let mut former = Vec::new();
+        if self.home_link.is_none() {
+            former.extend(self.outboxes.keys().flat_map(|outbox| self.resolve(outbox)));
+        }
+
         self.inheritance = Some(Inheritance {
+            lost_events: None,
             tenant: tenant.clone(),
             home: home.identity.clone(),
             namespace: home.naming.namespace.clone(),
@@ -63,6 +70,63 @@ impl RegistrySnapshot {
         self.reports.clone_from(&home.reports);
         let shared = home.issues.iter().filter(|issue| issue.outbox.is_none());
         self.issues = shared.cloned().chain(home.issues_of(tenant)).collect();
+
+        let lost = former.into_iter().find(|record| !self.keeps(record));
+        if let Some(inheritance) = &mut self.inheritance {
+            inheritance.lost_events = lost.map(|record| (record.sink, record.outbox));
+        }
+    }
+
+    /// Returns `true` if the sink of `former` still gets all the events that it lists.
+    fn keeps(&self, former: &SinkRecord) -> bool {
+        let kept = self.routes_to(&former.outbox, &former.sink);
+        let is_kept = |route| kept.iter().any(|it| it == route || covers(it, route));
+        former.route_ids().all(is_kept)
+    }
+
+    /// Fails unless the home may serve this tenant: it has another, or its sinks would silently
+    /// lose events under the names and the selectors of this one.
+    pub(crate) fn check_adoption(&self) -> Result<()> {
+        self.check_home()?;
+        let lost = self
+            .inheritance
+            .as_ref()
+            .and_then(|it| it.lost_events.as_ref());
+        let Some((sink, outbox)) = lost else {
+            return Ok(());
+        };
+
+        let name = self.component(outbox).map_or(outbox.clone(), |it| it.id());
+        let problem = format!(
+            "its rows wait, because sink {sink} had events of {outbox} that it does not select under \
+             the name {name}; add them to its `events`, or first narrow or remove it with the \
+             configuration of the former sidecar"
+        );
+        Err(Error::unsupported(&self.database, problem))
+    }
+
+    /// Fails if the home's namespace gives `outbox` the name of a different one, because inboxes
+    /// would confuse their events.
+    pub(super) fn check_distinct(&self, outbox: &str) -> Result<()> {
+        let own_name = |table: &str| {
+            let stored = self.stored_name(table).cloned();
+            stored.or_else(|| self.naming.derive(table))
+        };
+        let Some(name) = own_name(outbox) else {
+            return Ok(());
+        };
+
+        let published = self.published_name(&name);
+        let is_confused = |other: &&String| {
+            own_name(other).is_some_and(|it| it != name && self.published_name(&it) == published)
+        };
+        self.outboxes.keys().find(is_confused).map_or(Ok(()), |other| {
+            let rename = CliCommand::init(outbox).flags("--name NAME");
+            let problem = format!(
+                "{outbox} and {other} would both publish as {published}; rename one with `{rename}`"
+            );
+            Err(Error::unsupported(&self.database, problem))
+        })
     }
 
     /// Returns the name under which an outbox with this stored or derived `name` publishes. For a
@@ -88,6 +152,11 @@ impl RegistrySnapshot {
     pub(crate) fn is_paused_for_tenant(&self, sink: &str) -> bool {
         let inheritance = self.inheritance.as_ref();
         inheritance.is_some_and(|inheritance| inheritance.own_pauses.contains(sink))
+    }
+
+    /// Returns `true` if a relay of a home has served this database under its present name.
+    pub(crate) fn has_joined_home(&self) -> bool {
+        self.own_link().is_some()
     }
 
     fn own_link(&self) -> Option<&HomeLink> {
@@ -215,7 +284,7 @@ impl Registry {
     ///
     /// Fails if it has another home.
     pub(crate) async fn link_home(&self, snapshot: &RegistrySnapshot) -> Result<()> {
-        snapshot.check_home()?;
+        snapshot.check_adoption()?;
         let (None, Some(inheritance)) = (snapshot.own_link(), &snapshot.inheritance) else {
             return Ok(());
         };

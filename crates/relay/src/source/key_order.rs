@@ -22,8 +22,7 @@ use std::{mem, pin::pin, sync::Arc, time::Duration};
 
 use futures::{
     FutureExt, StreamExt,
-    future::OptionFuture,
-    future::{BoxFuture, Fuse, FusedFuture},
+    future::{BoxFuture, Fuse, FusedFuture, OptionFuture},
     stream::FuturesUnordered,
 };
 use toa_outbox_core::{

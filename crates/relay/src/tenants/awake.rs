@@ -13,7 +13,7 @@ use toa_outbox_core::{
 };
 use tokio::time::Instant;
 
-use super::{Tenants, roster::Signals, survey::Survey, sweep};
+use super::{Tenants, restore, roster::Signals, survey::Survey, sweep};
 use crate::{
     registry::{Registry, cache::RegistryCache},
     relay::{
@@ -103,7 +103,14 @@ impl Awake<'_> {
         self.check_unserved().await?;
 
         let snapshot = cache.snapshot();
-        snapshot.check_home()?;
+        snapshot.check_adoption()?;
+        if !snapshot.has_joined_home() {
+            let is_quiet = self
+                .tenants
+                .roster
+                .is_quiet(self.tenant, home.settings.interval / 2);
+            restore::check_finished(&self.database, &snapshot, is_quiet).await?;
+        }
         if snapshot.has_moved() {
             registry.accept_finished_copy(&snapshot).await?;
         }

@@ -2,17 +2,19 @@
 
 use std::time::Duration;
 
-use crate::registry::{Registry, cache::RegistryCache};
 use futures::{StreamExt, stream};
 use toa_outbox_core::{
     error::{Error, Result},
     routing::tenant::{Tenant, TenantPatterns},
     store::{
         DatabaseRef,
-        tenants::{HintFeed, TenantHost},
+        tenants::{Hint, HintFeed, TenantHost},
     },
+    util::text::counted,
 };
 use tokio::time::timeout;
+
+use crate::registry::{Registry, cache::RegistryCache};
 
 const CONCURRENCY: usize = 8;
 /// How long a locked tenant may delay a command for all.
@@ -116,7 +118,17 @@ impl Directory {
 
     /// Fails unless a relay with these privileges learns of new rows without a sweep.
     pub async fn check_hints(&self) -> Result<()> {
-        self.watch().await.map(drop)
+        let mut forbidden = self.watch().await?.forbidden();
+        forbidden.retain(|hint| self.parse(&hint.database).is_some());
+        forbidden
+            .first()
+            .map_or(Ok(()), |Hint { database, outbox }| {
+                let problem = format!(
+                    "this account may not read the id sequence of {}, such as {outbox} here",
+                    counted(forbidden.len(), "outbox", "outboxes")
+                );
+                Err(Error::unsupported(database, problem))
+            })
     }
 
     pub(super) async fn watch(&self) -> Result<Box<dyn HintFeed>> {

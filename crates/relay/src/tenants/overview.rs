@@ -12,7 +12,7 @@ use toa_outbox_core::{
     },
     routing::tenant::Tenant,
     store::backlog::BacklogStats,
-    telemetry::command::select_tenant,
+    telemetry::command::{CliCommand, select_tenant},
     util::{clock::format_secs, text::plural},
 };
 
@@ -22,7 +22,7 @@ use super::{
 };
 use crate::{
     health::sink::{MAX_COUNT, reported},
-    registry::{Registry, RegistrySnapshot, moved::Move},
+    registry::{Registry, RegistrySnapshot, SinkRecord, moved::Move},
 };
 
 /// No rolling deploy lasts this long without an instance joining or leaving.
@@ -215,7 +215,7 @@ impl Overview {
 /// Returns the survey of a tenant, and the problem that it shows.
 async fn inspect(registry: Registry) -> Result<(Survey, Option<String>)> {
     let snapshot = registry.load_new().await?;
-    snapshot.check_home()?;
+    snapshot.check_adoption()?;
 
     let limits = SurveyLimits {
         horizon: Duration::ZERO,
@@ -227,7 +227,24 @@ async fn inspect(registry: Registry) -> Result<(Survey, Option<String>)> {
         .iter()
         .find_map(|it| snapshot.moved(&it.table));
     let problem = moved.map(|moved| format!("{}; {}", moved.cause(), Move::REMEDY));
+    let problem = problem.or_else(|| find_reserved(&survey, &snapshot));
     Ok((survey, problem))
+}
+
+/// Describes a backlog that only a relay with a `[[component]]` table may deliver.
+fn find_reserved(survey: &Survey, snapshot: &RegistrySnapshot) -> Option<String> {
+    let outboxes = survey.outboxes.iter().filter(|it| it.backlog.rows > 0);
+    let mut records = outboxes.flat_map(|it| snapshot.records(&it.table).into_owned());
+    let SinkRecord { sink, outbox, .. } =
+        records.find(|it| it.is_declared() && !it.is_removed())?;
+
+    let release = CliCommand::new("sinks remove")
+        .arg(&sink)
+        .option("--outbox", &outbox);
+    Some(format!(
+        "sink {sink} of {outbox} is reserved for a relay that has declared it; if that is retired, \
+         run `{release}`"
+    ))
 }
 
 /// Returns the issues of the sinks and of the instances, which all tenants share.

@@ -182,8 +182,14 @@ impl Roster {
         }
     }
 
-    /// Records that the task of `tenant` has ended. A sweep after `delay` finds the rows whose hints
-    /// came too late for it.
+    /// Returns `true` unless `tenant` has had an insert within `period`.
+    pub(super) fn is_quiet(&self, tenant: &Tenant, period: Duration) -> bool {
+        let hinted_at = lock(&self.entries).get(tenant).and_then(|it| it.hinted_at);
+        hinted_at.is_none_or(|at| at.elapsed() >= period)
+    }
+
+    /// Records that the task of `tenant` has ended. A sweep after `delay` finds the rows whose
+    /// hints came too late for it.
     pub(super) fn put_to_sleep(&self, tenant: &Tenant, failure: Option<String>, delay: Duration) {
         if let Some(entry) = lock(&self.entries).get_mut(tenant) {
             let now = Instant::now();

@@ -4,15 +4,19 @@ use clap::Args;
 use serde_json::json;
 use toa_outbox_core::{
     model::row::Date,
-    store::{DatabaseRef, inherited::CopyTime},
+    store::{DatabaseRef, inherited::CopyTime, tenants::Tenancy},
     telemetry::command::CliCommand,
     util::text::counted,
 };
-use toa_outbox_relay::registry::{Registry, RegistrySnapshot, moved::MovedOutbox};
+use toa_outbox_relay::{
+    registry::{Registry, RegistrySnapshot, moved::MovedOutbox},
+    tenants::directory::Directory,
+};
 
 use crate::app::{
     cli::{
         failure::{CliError, CliResult, print_stderr},
+        options::Options,
         output::Output,
     },
     parse,
@@ -57,8 +61,45 @@ impl Moved {
         self.restored || self.copied_at.is_some()
     }
 
+    /// Like [`run`](Self::run), for a home and the tenants that have moved together with it. A
+    /// tenant with a new name of its own needs a decision of its own.
+    pub(super) async fn run_for_all(&self, directory: &Directory, options: &Options) -> CliResult {
+        let home = directory.home().clone();
+        let tenants = directory.list().await?.tenants;
+        let mut is_changed = false;
+        for database in tenants.iter().map(|it| directory.open(it)).chain([home]) {
+            let registry = Registry::new(&database);
+            let outboxes = registry
+                .find_moved(&registry.load_optional().await?)
+                .await?;
+            let Some(MovedOutbox { moved, .. }) = outboxes.first() else {
+                continue;
+            };
+
+            if let Some(Tenancy { tenant, .. }) = database.tenancy() {
+                if !moved.keeps_schema(tenant.as_str()) {
+                    print_stderr(&format!(
+                        "{tenant}: {}; pass --tenant to decide",
+                        moved.cause()
+                    ));
+                    continue;
+                }
+                let json = json!({ "tenant": tenant.as_str() });
+                Output::best_effort(options.json).print(&json, format!("{tenant}:"))?;
+            }
+            self.run(&database, options).await?;
+            is_changed = true;
+        }
+
+        if !is_changed {
+            print_stderr("nothing was changed");
+        }
+        Ok(())
+    }
+
     /// Lets relays deliver the outboxes that have moved. Changes no other outbox.
-    pub(super) async fn run(&self, database: &DatabaseRef, mut output: Output) -> CliResult {
+    pub(super) async fn run(&self, database: &DatabaseRef, options: &Options) -> CliResult {
+        let mut output = Output::best_effort(options.json);
         let registry = Registry::new(database);
         let snapshot = registry.load_optional().await?;
         let is_released = registry.leave_other_home(&snapshot).await?;

@@ -7,9 +7,12 @@ use toa_outbox_core::{
 };
 use toa_outbox_relay::registry::RegistrySnapshot;
 
-use crate::app::console::form::tenant_input;
 use crate::app::{
-    console::{Console, form::Fields, search::Search},
+    console::{
+        Console,
+        form::{Fields, tenant_input},
+        search::Search,
+    },
     outboxes::Outboxes,
 };
 

@@ -43,4 +43,9 @@ pub trait HintFeed: Send {
     ///
     /// Not cancel safe. Discard the feed after an error or a cancellation.
     async fn next(&mut self) -> Result<BTreeSet<Hint>>;
+
+    /// Returns the hints that it cannot give, for lack of a privilege.
+    fn forbidden(&self) -> BTreeSet<Hint> {
+        BTreeSet::new()
+    }
 }

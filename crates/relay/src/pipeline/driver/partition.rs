@@ -16,6 +16,7 @@
 //! See the [glossary](toa_outbox_core::glossary) for *partition* and *probe*.
 
 use std::{collections::HashMap, ops::Add, time::Duration};
+
 use toa_outbox_core::{
     model::failure::Reason,
     routing::message::Message,
@@ -23,7 +24,6 @@ use toa_outbox_core::{
     telemetry::metrics::PartitionLabel,
     util::{hash::hash_of, variant::unknown_variant},
 };
-
 use tokio::time::Instant;
 
 use super::{

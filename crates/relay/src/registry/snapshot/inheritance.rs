@@ -19,6 +19,8 @@ pub struct Inheritance {
     pub(in crate::registry) sinks: BTreeSet<String>,
     /// The sinks that are paused for this tenant alone.
     pub(in crate::registry) own_pauses: BTreeSet<String>,
+    /// Until it has joined a home: a sink, and an outbox whose events that would cost the sink.
+    pub(in crate::registry) lost_events: Option<(String, String)>,
 }
 
 impl Inheritance {
