@@ -110,7 +110,7 @@ impl RegistryCache {
         // A tenant's manifest is not restored. If rows finished before the next relay has written
         // one, that would take them for someone's history, and never expire any.
         let database = self.registry.database();
-        if database.tenancy().is_some() && current.manifest(outbox).is_none() {
+        if database.tenancy().is_some() && !current.is_examined(outbox) {
             let problem = format!("{outbox} has lost its manifest, as in a dropped database");
             return Err(Error::unsupported(database.name(), problem));
         }

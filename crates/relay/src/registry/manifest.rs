@@ -138,6 +138,13 @@ impl RegistrySnapshot {
         (manifest.version != 0).then_some(manifest)
     }
 
+    /// Returns `true` if a relay or `init` has written the manifest of `outbox`, and has decided on
+    /// its adoption. Printed DDL does not decide that.
+    pub(crate) fn is_examined(&self, outbox: &str) -> bool {
+        self.manifest(outbox)
+            .is_some_and(|manifest| !manifest.adopted.is_absent())
+    }
+
     /// Returns the retention of an outbox, or `None` if no row may be deleted.
     pub(crate) fn retention(&self, outbox: &str) -> Option<Retention> {
         self.manifest(outbox)?.retention()

@@ -96,9 +96,7 @@ impl Relay {
     pub(crate) fn has_lost_manifest(&self) -> bool {
         let snapshot = self.registry.snapshot();
         let outboxes = self.outboxes.list();
-        outboxes
-            .iter()
-            .any(|it| snapshot.manifest(it.table()).is_none())
+        outboxes.iter().any(|it| !snapshot.is_examined(it.table()))
     }
 
     /// Returns the failing operations and the blocked keys of a tenant, for one sink.
