@@ -11,5 +11,5 @@ mod cost;
 mod deployment;
 mod interleavings;
 pub mod oracle;
-mod outbox;
+pub mod outbox;
 mod writers;

@@ -4,5 +4,7 @@
 mod key_order;
 mod leases;
 mod lifecycle;
+mod mongo_dump;
 mod sharding;
 mod storm;
+mod tenants;

@@ -4,19 +4,18 @@ use std::collections::HashSet;
 
 use bson::{Bson, DateTime, Document, doc};
 use futures::TryStreamExt;
-use mongodb::{
-    Collection, Database, IndexModel,
-    error::{ErrorKind, Result},
-    options::WriteConcern,
-};
+use mongodb::{Collection, Database, IndexModel, error::Result, options::WriteConcern};
 use test_support::{ReplicaSet, state};
 use toa_outbox::RowId;
 use tokio::task::JoinSet;
 
-use crate::lifecycle::{
-    config::{ARCHIVE, Name, collection},
-    database::{Loss, backdate},
-    writers::{Event, Row, Writers},
+use crate::{
+    lifecycle::{
+        config::{ARCHIVE, Name, collection},
+        database::{Loss, backdate},
+        writers::{Event, Row, Writers},
+    },
+    mongo_dump::{MongoDump, create_collection},
 };
 
 const REGISTRY: &str = "outbox_sinks";
@@ -24,23 +23,12 @@ const REGISTRY: &str = "outbox_sinks";
 const FOREIGN_COLLECTION: &str = "mail_outbox";
 const FOREIGN_INDEX: &str = "event.key_1";
 
-const NAMESPACE_EXISTS: i32 = 48;
-const DUPLICATE_KEY: i32 = 11000;
-
 pub struct MongoStore {
     database: Database,
     /// The external writer.
     tasks: JoinSet<()>,
-    backup: Option<Vec<Dump>>,
+    backup: Option<MongoDump>,
     mongodb: ReplicaSet,
-}
-
-/// What `mongodump` saves of a collection.
-struct Dump {
-    name: String,
-    options: Document,
-    indexes: Vec<IndexModel>,
-    documents: Vec<Document>,
 }
 
 impl MongoStore {
@@ -80,18 +68,7 @@ impl MongoStore {
     }
 
     pub async fn create_outbox(&self, component: Name) {
-        self.create(&collection(component), doc! {}).await;
-    }
-
-    /// Creates a collection if it is missing.
-    async fn create(&self, name: &str, options: Document) {
-        let mut command = doc! { "create": name };
-        command.extend(options);
-        if let Err(error) = self.database.run_command(command).await {
-            let exists =
-                matches!(&*error.kind, ErrorKind::Command(it) if it.code == NAMESPACE_EXISTS);
-            assert!(exists, "{error}");
-        }
+        create_collection(&self.database, &collection(component), doc! {}).await;
     }
 
     pub async fn delete_registrations(&self, sink: Name) {
@@ -135,41 +112,13 @@ impl MongoStore {
         ids.collect()
     }
 
-    /// Like `mongodump`, which is not installed, reads one collection after another.
     pub async fn back_up(&mut self) {
-        let mut collections = self.database.list_collections().await.unwrap();
-        let mut backup = Vec::new();
-        while let Some(collection) = collections.try_next().await.unwrap() {
-            let name = collection.name;
-            let indexes = self.collection(&name).list_indexes().await.unwrap();
-            backup.push(Dump {
-                options: bson::serialize_to_document(&collection.options).unwrap(),
-                indexes: indexes.try_collect().await.unwrap(),
-                documents: self.documents(&name).await,
-                name,
-            });
-        }
-        self.backup = Some(backup);
+        self.backup = Some(MongoDump::take(&self.database).await);
     }
 
-    /// Like `mongorestore --drop`, replaces one collection after another, builds its indexes last,
-    /// and keeps the documents that a relay has written in the meantime.
     pub async fn restore(&mut self) {
-        for dump in self.backup.take().expect("a backup") {
-            let collection = self.collection(&dump.name);
-            collection.drop().await.unwrap();
-            self.create(&dump.name, dump.options).await;
-            if !dump.documents.is_empty()
-                && let Err(error) = collection.insert_many(dump.documents).ordered(false).await
-            {
-                let ErrorKind::InsertMany(failure) = &*error.kind else {
-                    panic!("{error}");
-                };
-                let mut errors = failure.write_errors.iter().flatten();
-                assert!(errors.all(|it| it.code == DUPLICATE_KEY), "{error}");
-            }
-            collection.create_indexes(dump.indexes).await.unwrap();
-        }
+        let backup = self.backup.take().expect("a backup");
+        backup.restore(&self.database).await;
     }
 
     pub fn switch_database(&mut self, name: &str, writers: &Writers) {
