@@ -107,7 +107,7 @@ impl RegistrySnapshot {
 
     /// Fails if the home's namespace gives `outbox` the name of a different one, because inboxes
     /// would confuse their events.
-    pub(super) fn check_distinct(&self, outbox: &str) -> Result<()> {
+    pub(crate) fn check_distinct(&self, outbox: &str) -> Result<()> {
         let own_name = |table: &str| {
             let stored = self.stored_name(table).cloned();
             stored.or_else(|| self.naming.derive(table))

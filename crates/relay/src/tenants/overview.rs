@@ -18,7 +18,7 @@ use toa_outbox_core::{
 
 use super::{
     directory::Directory,
-    survey::{Survey, SurveyLimits},
+    survey::{OutboxSurvey, Survey, SurveyLimits},
 };
 use crate::{
     health::sink::{MAX_COUNT, reported},
@@ -227,7 +227,10 @@ async fn inspect(registry: Registry) -> Result<(Survey, Option<String>)> {
         .iter()
         .find_map(|it| snapshot.moved(&it.table));
     let problem = moved.map(|moved| format!("{}; {}", moved.cause(), Move::REMEDY));
-    let problem = problem.or_else(|| find_reserved(&survey, &snapshot));
+    let confused = |it: &OutboxSurvey| snapshot.check_distinct(&it.table).err();
+    let problem = problem
+        .or_else(|| Some(survey.outboxes.iter().find_map(confused)?.to_string()))
+        .or_else(|| find_reserved(&survey, &snapshot));
     Ok((survey, problem))
 }
 
