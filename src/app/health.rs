@@ -14,7 +14,7 @@ use std::{
 
 use axum::{
     Router,
-    extract::State,
+    extract::{Request, State},
     http::{
         HeaderMap, StatusCode,
         header::{ACCEPT, CACHE_CONTROL, CONTENT_TYPE},
@@ -58,6 +58,9 @@ use crate::app::{server, telemetry::process};
 // The interval plus the timeout must stay below 10 s, the target for detecting an outage.
 const PING_INTERVAL: Duration = Duration::from_secs(2);
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long a request waits for the console at startup.
+const CONSOLE_WAIT: Duration = Duration::from_secs(5);
 
 /// How often to run Prometheus recorder upkeep, which bounds memory when nothing scrapes.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
@@ -305,25 +308,31 @@ pub(crate) async fn serve(
     console: impl Future<Output = Result<Router>>,
     stop: CancellationToken,
 ) {
-    let probes = routes(health, metrics.clone());
-    let starting = async || {
-        (
-            StatusCode::SERVICE_UNAVAILABLE,
-            response(TEXT, STARTING_BODY),
-        )
-    };
-    let (router, latest) = watch::channel(probes.clone().fallback(starting));
+    let (opened, pages) = watch::channel(None);
+    let router = routes(health, metrics.clone())
+        .fallback(async move |request: Request| serve_console(pages.clone(), request).await);
 
-    let add_console = async {
+    let open_console = async {
         // The relay connects with the same URL, and reports the error.
         if let Ok(console) = console.await {
-            router.send_modify(|router| *router = probes.merge(console));
+            let not_found = async || (StatusCode::NOT_FOUND, response(TEXT, NOT_FOUND_BODY));
+            opened.send_replace(Some(console.fallback(not_found)));
         }
     };
     tokio::select! {
-        () = server::serve_latest(listener, latest, stop) => {}
-        _ = join(add_console, upkeep(&metrics)) => {}
+        () = server::serve(listener, router, stop) => {}
+        _ = join(open_console, upkeep(&metrics)) => {}
     }
+}
+
+/// Passes `request` to the console, which may still be connecting to the database.
+async fn serve_console(mut pages: watch::Receiver<Option<Router>>, request: Request) -> Response {
+    let _ = timeout(CONSOLE_WAIT, pages.wait_for(Option::is_some)).await;
+    let Some(console) = pages.borrow().clone() else {
+        let body = response(TEXT, STARTING_BODY);
+        return (StatusCode::SERVICE_UNAVAILABLE, body).into_response();
+    };
+    server::route(console, request).await.into_response()
 }
 
 async fn upkeep(metrics: &PrometheusHandle) {
@@ -345,7 +354,6 @@ fn routes(health: Health, metrics: PrometheusHandle) -> Router {
         .route("/livez", get(livez))
         .route("/readyz", get(readyz))
         .route("/metrics", get(scrape))
-        .fallback(async || (StatusCode::NOT_FOUND, response(TEXT, NOT_FOUND_BODY)))
         .with_state(health)
 }
 

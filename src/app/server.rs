@@ -26,7 +26,6 @@ use hyper_util::{
 use toa_outbox_core::util::task::spawn;
 use tokio::{
     net::{TcpListener, TcpStream},
-    sync::watch,
     task::JoinHandle,
     time::timeout,
 };
@@ -46,16 +45,7 @@ const MAX_REQUEST_BYTES: usize = 256 * 1024;
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Serves `router` until `stop` is cancelled. Handlers can extract `ConnectInfo<SocketAddr>`.
-pub(crate) async fn serve(listener: TcpListener, router: Router, stop: CancellationToken) {
-    serve_latest(listener, watch::channel(router).1, stop).await;
-}
-
-/// Like [`serve`], with a router that may be replaced meanwhile.
-pub(crate) async fn serve_latest(
-    mut listener: TcpListener,
-    router: watch::Receiver<Router>,
-    stop: CancellationToken,
-) {
+pub(crate) async fn serve(mut listener: TcpListener, router: Router, stop: CancellationToken) {
     // Oldest first.
     let mut connections: VecDeque<JoinHandle<()>> = VecDeque::new();
     // Unlike the inherent method, `Listener::accept` retries after an error.
@@ -83,12 +73,12 @@ pub(crate) async fn serve_latest(
 async fn serve_connection(
     stream: TcpStream,
     peer: SocketAddr,
-    router: watch::Receiver<Router>,
+    router: Router,
     stop: CancellationToken,
 ) {
     let service = service_fn(move |mut request: Request<Incoming>| {
         request.extensions_mut().insert(ConnectInfo(peer));
-        respond(router.borrow().clone(), request)
+        respond(router.clone(), request)
     });
 
     let connection = http1::Builder::new()
@@ -119,9 +109,11 @@ async fn respond(router: Router, request: Request<Incoming>) -> Result<Response,
         Err(_) => return Ok(StatusCode::REQUEST_TIMEOUT.into_response()),
     };
 
-    TowerToHyperService::new(router)
-        .call(Request::from_parts(head, body))
-        .await
+    route(router, Request::from_parts(head, body)).await
+}
+
+pub(crate) async fn route(router: Router, request: Request<Body>) -> Result<Response, Infallible> {
+    TowerToHyperService::new(router).call(request).await
 }
 
 #[cfg(test)]

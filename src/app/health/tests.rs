@@ -321,6 +321,22 @@ async fn serves_metrics_and_rejects_unknown_routes() {
     assert_eq!(server.request("POST /livez HTTP/1.1\r\n").await.0, 405);
 }
 
+#[tokio::test(start_paused = true)]
+async fn request_waits_for_a_console_that_is_about_to_open() {
+    let (opened, pages) = watch::channel(None);
+    let status = async || {
+        let response = serve_console(pages.clone(), Request::default()).await;
+        response.status()
+    };
+    assert_eq!(status().await, StatusCode::SERVICE_UNAVAILABLE);
+
+    let open = async {
+        tokio::time::sleep(CONSOLE_WAIT / 2).await;
+        opened.send_replace(Some(Router::new().route("/", get(async || "overview"))));
+    };
+    assert_eq!(join(status(), open).await.0, StatusCode::OK);
+}
+
 #[tokio::test]
 async fn shutdown_is_not_blocked_by_open_connections() {
     let server = TestServer::healthy().await;
