@@ -15,7 +15,7 @@ use toa_outbox_core::{
 };
 use tokio::time::{Instant, timeout};
 
-use super::{Tenants, gauges::Gauges};
+use super::{Tenants, gauges::Gauges, roster::State};
 use crate::registry::{ISSUE_TTL, tenants::TenantIssue};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -105,9 +105,9 @@ impl Census {
             .roster
             .for_each(&home.lanes.list(), |tenant, entry| {
                 census.sweep_age = census.sweep_age.max(entry.swept_at.elapsed());
-                match entry.signals {
-                    Some(_) => census.awake += 1,
-                    None => census.asleep += 1,
+                match entry.state() {
+                    State::Awake => census.awake += 1,
+                    State::Asleep => census.asleep += 1,
                 }
 
                 let relay = entry.signals.as_ref().and_then(|it| it.relay.get());

@@ -14,6 +14,12 @@ use tokio_util::sync::CancellationToken;
 use super::survey::Survey;
 use crate::relay::Relay;
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum State {
+    Asleep,
+    Awake,
+}
+
 /// Why a tenant is woken.
 pub(super) enum Wake {
     /// A row was inserted into this outbox.
@@ -88,6 +94,13 @@ impl Entry {
             sweep_at: now,
             found_at: now,
             hinted_at: None,
+        }
+    }
+
+    pub(super) fn state(&self) -> State {
+        match self.signals {
+            Some(_) => State::Awake,
+            None => State::Asleep,
         }
     }
 }
@@ -209,15 +222,16 @@ impl Roster {
         }
     }
 
-    /// Returns the tenants in the `owned` lanes whose sweep is due, or whose last one is older than
-    /// `max_age`. Schedules their next one.
-    pub(super) fn take_due(&self, owned: &[u8], max_age: Duration) -> Vec<Tenant> {
+    /// Returns the tenants in `state` and in the `owned` lanes whose sweep is due, or whose last one
+    /// is older than `max_age`. Schedules their next one.
+    pub(super) fn take_due(&self, state: State, owned: &[u8], max_age: Duration) -> Vec<Tenant> {
         let now = Instant::now();
         let mut due = Vec::new();
         for (tenant, entry) in lock(&self.entries).iter_mut() {
+            let is_due = entry.sweep_at <= now || now - entry.swept_at > max_age;
             if owned.binary_search(&entry.lane).is_err() {
                 entry.swept_at = now;
-            } else if entry.sweep_at <= now || now - entry.swept_at > max_age {
+            } else if is_due && entry.state() == state {
                 entry.sweep_at = self.next_sweep(entry.lane, now);
                 due.push(tenant.clone());
             }

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use futures::{StreamExt, stream};
+use futures::{StreamExt, future::join, stream};
 use toa_outbox_core::{
     error::{Error, Result},
     model::{row::Date, sink::Order, transition::SkipCause},
@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::{
     Tenants,
-    roster::Wake,
+    roster::{State, Wake},
     survey::{Survey, SurveyLimits},
 };
 use crate::{
@@ -55,20 +55,8 @@ pub(super) async fn run(tenants: &Arc<Tenants>) {
         tenants,
         probed_at: Mutex::default(),
     };
-    loop {
-        // Without hints, the sweep is all that finds new rows.
-        let max_age = if tenants.watching.is_failing() {
-            tenants.home.settings.interval
-        } else {
-            Duration::MAX
-        };
-
-        let due = tenants.roster.take_due(&tenants.home.lanes.list(), max_age);
-        stream::iter(due)
-            .for_each_concurrent(CONCURRENCY, |tenant| sweep.visit(tenant))
-            .await;
-        sleep(CHECK_INTERVAL).await;
-    }
+    // Counting a backlog is slow, and must not delay the tenants whose rows nothing else finds.
+    join(sweep.repeat(State::Asleep), sweep.repeat(State::Awake)).await;
 }
 
 struct Sweep<'a> {
@@ -78,6 +66,24 @@ struct Sweep<'a> {
 }
 
 impl Sweep<'_> {
+    /// Sweeps each tenant in `state` whenever it is due.
+    async fn repeat(&self, state: State) {
+        let Tenants { home, roster, .. } = &**self.tenants;
+        loop {
+            // Without hints, the sweep is all that finds new rows.
+            let max_age = if self.tenants.watching.is_failing() {
+                home.settings.interval
+            } else {
+                Duration::MAX
+            };
+
+            stream::iter(roster.take_due(state, &home.lanes.list(), max_age))
+                .for_each_concurrent(CONCURRENCY, |tenant| self.visit(tenant))
+                .await;
+            sleep(CHECK_INTERVAL).await;
+        }
+    }
+
     async fn visit(&self, tenant: Tenant) {
         let timed_out = |_| Err(Error::store("sweeping", tenant.as_str(), "timed out"));
         let result = timeout(TIMEOUT, self.survey(&tenant)).await;
