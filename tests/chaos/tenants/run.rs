@@ -298,6 +298,20 @@ async fn wait_handled(workload: &Workload, events: &[Origin]) {
     }
 }
 
+/// Waits until a relay has built the indexes of a MongoDB tenant. Building one would create a
+/// dropped database again.
+async fn wait_set_up(tenant: &Tenant) {
+    if !tenant.outbox.store.is_mongo() {
+        return;
+    }
+
+    eventually(TIMEOUT, "the tenant has a TTL index", async || {
+        let names = tenant.outbox.collection().list_index_names().await.unwrap();
+        names.iter().any(|name| name == "toa_outbox_ttl")
+    })
+    .await;
+}
+
 async fn count_rows(tenant: &Tenant) -> u64 {
     let Fixture { store, outbox, .. } = &tenant.outbox;
     store.count(outbox, doc! {}, "true").await
@@ -326,6 +340,7 @@ impl Churn<'_> {
         workload
             .wait_until(&format!("{} is delivered", burst[0]), has_begun)
             .await;
+        wait_set_up(&dropped).await;
         workload.drop_tenant(&dropped).await;
         self.dropped.push(dropped);
     }
