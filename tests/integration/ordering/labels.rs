@@ -5,11 +5,15 @@ use test_support::store_test;
 use toa_outbox::RetryPolicy;
 
 use super::*;
+use crate::common::LogCapture;
 
 /// An instance that lacks a label moves the cursor past rows that still need that label. The next
 /// owner makes those rows due, and its pump polls while these updates are still running.
-#[store_test(mongodb, workers = 2)]
+///
+/// It runs alone, because each of its 24 change streams would scan the other tests' oplog entries.
+#[store_test(mongodb, serial, workers = 2)]
 async fn label_missed_by_the_previous_owner_is_delivered_once() {
+    let _log = LogCapture::start();
     // Concurrent outboxes advance the majority commit point, which exposes half-finished updates.
     join_all((0..8).map(|_| deliver_missed_label())).await;
 }
