@@ -326,12 +326,12 @@ async fn tenants_with_default_names_migrate_under_load() {
     assert_migrates(Names::AfterDatabase).await;
 }
 
-#[store_test(mongodb, postgres)]
+#[store_test(mongodb, postgres, nightly)]
 async fn tenants_with_one_name_migrate_under_load() {
     assert_migrates(Names::Shared).await;
 }
 
-#[store_test(mongodb, postgres)]
+#[store_test(mongodb, postgres, nightly)]
 async fn tenant_goes_back_to_its_own_sidecar_under_load() {
     let service = Service::create(Names::AfterDatabase).await;
     let Service { home, tenants, .. } = &service;
