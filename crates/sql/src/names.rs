@@ -60,14 +60,22 @@ impl TableName {
     pub fn check_schema(name: &str, dialect: Dialect) -> Result<()> {
         let expected = if dialect == Dialect::Sqlite {
             "SQLite has no schemas; use an unqualified table name"
-        } else if !is_identifier(name, MAX_NAME_LEN) {
-            "expected up to 63 of a-z, 0-9 and _, not starting with a digit"
+        } else if !is_quotable(name) {
+            "expected up to 63 of a-z, 0-9, _ and -"
         } else {
             return Ok(());
         };
 
         Err(Error::setting("schema", "name", mask_uris(name), expected))
     }
+}
+
+/// Accepts more than [`is_identifier`], because a schema may be named like the tenant `tenant-42`.
+fn is_quotable(schema: &str) -> bool {
+    (1..=MAX_NAME_LEN).contains(&schema.len())
+        && schema
+            .bytes()
+            .all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_' | b'-'))
 }
 
 fn is_identifier(name: &str, max_len: usize) -> bool {
