@@ -685,12 +685,14 @@ impl Relay {
             .collect()
     }
 
-    /// Returns the most lanes that this instance owns in one outbox, or `None` if none is attached.
+    /// Returns the most lanes that this instance owns in one outbox or among the tenants, or `None`
+    /// if it has neither.
     pub fn max_owned_lanes(&self) -> Option<usize> {
         let outboxes = self.outboxes.list();
         outboxes
             .iter()
             .map(|outbox| outbox.lanes().list().len())
+            .chain(self.outboxes.tenant_lanes().map(|lanes| lanes.list().len()))
             .max()
     }
 

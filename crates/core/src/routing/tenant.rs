@@ -12,8 +12,7 @@ use crate::model::{canonical::digest, lane::LANES};
 pub const TENANT_HEADER: &str = "toa-tenant";
 
 /// The error of a template or a filter that needs a tenant.
-pub(super) const NO_TENANT: &str =
-    "the event has no tenant; set `tenant` in the sidecar's settings";
+pub(super) const NO_TENANT: &str = "the event has no tenant; write it in one of the `tenants`, or else set `tenant` in the sidecar's settings";
 
 /// The limit of both MongoDB and PostgreSQL.
 const MAX_NAME_BYTES: usize = 63;
@@ -80,6 +79,9 @@ impl TenantPatterns {
             let name = pattern.strip_prefix('!').unwrap_or(pattern);
             Tenant::parse(&name.replace('*', "x")).is_some() && !name.contains(['?', '%', '['])
         };
+        if patterns.iter().any(|pattern| pattern.contains(',')) {
+            return Err("expected no `,`; in a variable, separate the patterns with spaces");
+        }
         if !patterns.iter().all(is_valid) {
             return Err("expected names whose only wildcard is `*`, such as \"tenant_*\"");
         }

@@ -46,6 +46,14 @@ impl CliCommand {
         self
     }
 
+    /// Makes the command apply to `tenant`, if there is one.
+    pub fn tenant(self, tenant: Option<impl Display>) -> Self {
+        match tenant {
+            Some(tenant) => self.option("--tenant", tenant),
+            None => self,
+        }
+    }
+
     /// Adds constant options, such as `--state skipped`.
     pub fn flags(mut self, flags: &'static str) -> Self {
         self.words.push(flags.to_owned());

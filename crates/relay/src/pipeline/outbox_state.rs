@@ -255,7 +255,8 @@ impl OutboxState {
             let sink = &record.sink;
             let remove = CliCommand::new("sinks remove")
                 .arg(sink)
-                .option("--outbox", snapshot.names([]).get(outbox).selector());
+                .option("--outbox", snapshot.names([]).get(outbox).selector())
+                .tenant(self.routes.tenant());
             tracing::warn!(
                 outbox = self.name(),
                 sink,

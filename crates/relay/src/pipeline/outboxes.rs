@@ -126,6 +126,10 @@ impl Outboxes {
         self.tenant_lanes.get_or_init(|| lanes.clone());
     }
 
+    pub(crate) fn tenant_lanes(&self) -> Option<&TenantLanes> {
+        self.tenant_lanes.get()
+    }
+
     pub(crate) fn wake_pumps(&self) {
         for outbox in self.list() {
             outbox.wake_pumps();

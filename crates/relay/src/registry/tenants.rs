@@ -16,7 +16,7 @@ use std::sync::Arc;
 use bson::DateTime;
 use toa_outbox_core::{
     error::{Error, Result},
-    lease::group::snapshot::MembershipSnapshot,
+    lease::group::{instance_of, snapshot::MembershipSnapshot},
     model::route::RouteId,
     routing::{routes::covers, selector::Selector, tenant::Tenant},
     store::{DatabaseRef, tenants::Tenancy},
@@ -131,7 +131,7 @@ impl RegistrySnapshot {
 
     /// Returns the name under which an outbox with this stored or derived `name` publishes. For a
     /// tenant, that has the namespace of the home.
-    pub(crate) fn published_name(&self, name: &str) -> String {
+    pub fn published_name(&self, name: &str) -> String {
         let Some(Inheritance { namespace, .. }) = &self.inheritance else {
             return name.to_owned();
         };
@@ -146,6 +146,12 @@ impl RegistrySnapshot {
     pub fn inherits(&self, sink: &str) -> bool {
         let inheritance = self.inheritance.as_ref();
         inheritance.is_some_and(|inheritance| inheritance.sinks.contains(sink))
+    }
+
+    /// Returns `true` if this is the snapshot of a tenant, and a relay has run in its home.
+    pub(crate) fn inherits_any(&self) -> bool {
+        let inheritance = self.inheritance.as_ref();
+        inheritance.is_some_and(|inheritance| !inheritance.sinks.is_empty())
     }
 
     /// Returns `true` if `sink` is paused for this tenant, whatever the others do.
@@ -251,6 +257,32 @@ impl Registry {
             Err(error) if error.is_missing_table() => self.load_optional().await,
             result => result,
         }
+    }
+
+    /// Fails if a relay of this tenant alone is running. It would send the same rows.
+    pub(crate) async fn check_unserved(&self) -> Result<()> {
+        let membership = MembershipSnapshot::load(&self.database).await?;
+        let Some(member) = membership.live_members().find(|it| !it.routes.is_empty()) else {
+            return Ok(());
+        };
+
+        let tenancy = self.database.tenancy();
+        let tenant = tenancy.map_or(self.database.name(), |it| it.tenant.as_str());
+        let problem = format!(
+            "{} serves it as a single database; stop that relay, or exclude the tenant with \
+             \"!{tenant}\" in `tenants`",
+            instance_of(&member.id),
+        );
+        Err(Error::unsupported(tenant, problem))
+    }
+
+    /// Like [`check_unserved`](Self::check_unserved), but reads nothing if no such relay can have
+    /// started, because the tenant has a home or has never had a relay.
+    pub(crate) async fn check_handed_over(&self, snapshot: &RegistrySnapshot) -> Result<()> {
+        if snapshot.has_joined_home() || snapshot.outboxes.is_empty() {
+            return Ok(());
+        }
+        self.check_unserved().await
     }
 
     /// Reads the groups whose members serve this database.

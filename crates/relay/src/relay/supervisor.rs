@@ -104,7 +104,7 @@ impl Supervisor {
             in_flight = report.in_flight,
             unwritten = report.unwritten,
             timed_out = !is_drained,
-            "relay stopped, undelivered rows remain in the outbox"
+            "relay stopped, any undelivered rows remain in the outbox"
         );
         report
     }

@@ -4,7 +4,6 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use toa_outbox_core::{
     error::{Error, Result},
-    lease::group::{instance_of, snapshot::MembershipSnapshot},
     model::sink::IssueScope,
     operations::Operation,
     routing::{component::Component, tenant::Tenant},
@@ -100,7 +99,7 @@ impl Awake<'_> {
             }
             result => result?,
         };
-        self.check_unserved().await?;
+        registry.check_unserved().await?;
 
         let snapshot = cache.snapshot();
         snapshot.check_adoption()?;
@@ -109,7 +108,7 @@ impl Awake<'_> {
                 .tenants
                 .roster
                 .is_quiet(self.tenant, home.settings.interval / 2);
-            restore::check_finished(&self.database, &snapshot, is_quiet).await?;
+            restore::check_finished(&registry, &snapshot, is_quiet).await?;
         }
         if snapshot.has_moved() {
             registry.accept_finished_copy(&snapshot).await?;
@@ -117,20 +116,6 @@ impl Awake<'_> {
 
         let role = RelayRole::Discovering;
         Ok(Attacher::new(&home.settings, role, cache, home.workers()))
-    }
-
-    /// Fails if a relay of this database alone is running. It would send the same rows.
-    async fn check_unserved(&self) -> Result<()> {
-        let membership = MembershipSnapshot::load(&self.database).await?;
-        let mut serving = membership.live_members().filter(|it| !it.routes.is_empty());
-        serving.next().map_or(Ok(()), |member| {
-            Err(self.error(&format!(
-                "{} serves it as a single database; stop that relay, or exclude the tenant with \
-                 \"!{}\" in `tenants`",
-                instance_of(&member.id),
-                self.tenant
-            )))
-        })
     }
 
     fn error(&self, problem: &str) -> Error {
@@ -163,7 +148,7 @@ impl Awake<'_> {
                     if !home.lanes.owns(self.tenant.lane()) || running.relay.has_lost_manifest() {
                         return Ok(());
                     }
-                    self.check_unserved().await?;
+                    running.relay.registry().check_unserved().await?;
                     if Instant::now() >= awake_until && !self.has_work(&running.relay).await {
                         return Ok(());
                     }

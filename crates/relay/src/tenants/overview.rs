@@ -149,6 +149,7 @@ impl Overview {
     }
 
     fn add(&mut self, tenant: &Tenant, survey: &Survey, mut problem: Option<String>) {
+        let has_run = !self.sinks.is_empty();
         let mut counts = Counts::default();
         for outbox in &survey.outboxes {
             let dead = outbox.sinks.iter().map(|sink| sink.dead).sum();
@@ -163,12 +164,13 @@ impl Overview {
                             problem.get_or_insert(format!("sink {name} is paused for it"));
                         }
                     }
-                    None => {
+                    None if has_run => {
                         problem.get_or_insert(format!(
                             "its rows wait for sink {name}, which is registered only in its own \
                              database"
                         ));
                     }
+                    None => {}
                 }
             }
         }
@@ -215,13 +217,22 @@ impl Overview {
 /// Returns the survey of a tenant, and the problem that it shows.
 async fn inspect(registry: Registry) -> Result<(Survey, Option<String>)> {
     let snapshot = registry.load_new().await?;
-    snapshot.check_adoption()?;
-
     let limits = SurveyLimits {
         horizon: Duration::ZERO,
         max_count: MAX_COUNT,
     };
     let survey = Survey::take(&registry, &snapshot, limits).await?;
+
+    // Until a relay has run in the home, it is unknown which events its sinks select.
+    let adoption = if snapshot.inherits_any() {
+        snapshot.check_adoption()
+    } else {
+        snapshot.check_home()
+    };
+    if let Err(error) = registry.check_handed_over(&snapshot).await.and(adoption) {
+        return Ok((survey, Some(error.to_string())));
+    }
+
     let moved = survey
         .outboxes
         .iter()

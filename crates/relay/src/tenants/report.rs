@@ -1,7 +1,7 @@
 //! Names the tenants that have a problem: in the log, in `/readyz` and in the home's registry.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeSet, HashMap},
     sync::{Arc, Weak},
     time::Duration,
 };
@@ -10,7 +10,7 @@ use toa_outbox_core::{
     model::sink::IssueScope,
     operations::Operation,
     store::sanitize_reason,
-    telemetry::{log::LogThrottle, metrics},
+    telemetry::{command::select_tenant, log::LogThrottle, metrics},
     util::clock::ticker,
 };
 use tokio::time::{Instant, timeout};
@@ -37,6 +37,8 @@ struct Census {
     /// The names of those with an issue.
     failing: BTreeSet<String>,
     issues: Vec<TenantIssue>,
+    /// Why each tenant without a relay has failed. Unlike in an issue, the text is not truncated.
+    causes: HashMap<String, String>,
     sweep_age: Duration,
 }
 
@@ -80,7 +82,9 @@ async fn report_forever(tenants: &Tenants) {
         };
         for TenantIssue { tenant, reason, .. } in census.issues.iter().filter(is_unlogged) {
             log_throttle.log(tenant, |count| {
-                tracing::error!(tenant, count, error = %reason, "cannot serve a tenant, its rows wait");
+                let cause = census.causes.get(tenant).map_or(&**reason, String::as_str);
+                let error = select_tenant(cause, tenant);
+                tracing::error!(tenant, count, %error, "cannot serve a tenant, its rows wait");
             });
         }
 
@@ -116,6 +120,8 @@ impl Census {
                 // A relay that has started knows better than a sweep, which may only be slow.
                 let unswept = entry.survey.as_ref().err().filter(|_| relay.is_none());
                 let failure = failure.or(unswept);
+                let cause = failure.map(|cause| (tenant.to_string(), cause.clone()));
+                census.causes.extend(cause);
 
                 for worker in home.workers() {
                     let mut issues = relay
@@ -171,7 +177,7 @@ impl Census {
         let more = if count > MAX_NAMED { " and more" } else { "" };
 
         (count > 0).then(|| {
-            let name = format!("serving the tenants {}{more}", names.join(", "));
+            let name = format!("problems with the tenants {}{more}", names.join(", "));
             tenants.home.operations.add_warning(name)
         })
     }

@@ -106,6 +106,7 @@ impl Sweep<'_> {
         let database = self.tenants.directory.open(tenant);
         let registry = Registry::of_tenant(&database, &home.registry);
         let snapshot = registry.load_new().await?;
+        registry.check_handed_over(&snapshot).await?;
         snapshot.check_adoption()?;
         let survey = Survey::take(&registry, &snapshot, limits(&home.settings, MAX_COUNT)).await?;
 

@@ -23,6 +23,7 @@ use toa_outbox_core::{
     routing::{
         message::Message,
         routes::{Rendering, RouteSet, Routes},
+        tenant::Tenant,
     },
     sink::{Outcome, options::SinkOptions},
     store::{sanitize_error, sanitize_reason, tenants::Tenancy},
@@ -315,6 +316,7 @@ impl SinkHandle {
             .or(route.map(|route| &*route.id.matcher))
             .unwrap_or_default();
         let sink = &*worker.name;
+        let tenant = self.all_routes.tenant().map(Tenant::as_str);
         let row = Escaped(row);
 
         #[deny(clippy::wildcard_enum_match_arm)]
@@ -323,7 +325,7 @@ impl SinkHandle {
             // Debug level, because the driver logs outages and pauses.
             Outcome::Throttled { reason, .. } | Outcome::Pause { reason, .. } => {
                 tracing::debug!(
-                    %row, sink, label = event_name, reason = &**reason,
+                    tenant, %row, sink, label = event_name, reason = &**reason,
                     "delivery deferred"
                 );
             }
@@ -331,7 +333,7 @@ impl SinkHandle {
                 let mut log_throttle = lock(&worker.log_throttle);
                 log_throttle.log_similar(&format!("{event_name}: {reason}"), |count| {
                     tracing::warn!(
-                        %row, sink, label = event_name, reason = &**reason, count,
+                        tenant, %row, sink, label = event_name, reason = &**reason, count,
                         "message delivery failed"
                     );
                 });
@@ -346,13 +348,14 @@ impl SinkHandle {
         if let Some(DeliveryUpdate::Dead { error, .. }) = &update {
             self.metrics.dead_lettered.increment(1);
             tracing::error!(
+                tenant,
                 %row,
                 sink,
                 label = event_name,
                 attempts = attempt.attempts + 1,
                 reason = &**error,
                 "message dead-lettered; fix the cause, then run `{}`",
-                CliCommand::new("replay").arg(row.0)
+                CliCommand::new("replay").arg(row.0).tenant(tenant)
             );
         }
         update

@@ -222,6 +222,12 @@ impl Discovery {
                 Some(Exclusion::Unreadable { cause }) => {
                     found.failures.push(AttachFailure::new(&component, cause));
                 }
+                // It was an outbox. Among many tenants, a line in the log would go unnoticed.
+                Some(reason @ Exclusion::Foreign { .. })
+                    if database.tenancy().is_some() && snapshot.manifest(&name).is_some() =>
+                {
+                    found.failures.push(AttachFailure::new(&component, reason));
+                }
                 // It is an outbox, but is incomplete or has a newer format. Pass it on, so that
                 // `prepare` fails and reports the problem.
                 Some(reason) if reason.is_error() => found.components.push(component),
