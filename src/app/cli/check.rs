@@ -7,6 +7,7 @@ use serde_json::json;
 use toa_outbox_core::{
     model::issue::{Issue, IssueKind, Severity},
     telemetry::command::CliCommand,
+    util::text::plural,
 };
 use toa_outbox_relay::{
     admin::causes::find_causes,
@@ -119,6 +120,20 @@ async fn check_tenants(directory: &Directory, report: &mut Report) {
             message: format!("found {}", overview.tenants.len()),
         });
     }
+    if overview.total.dead > 0 {
+        let cause = format!("they have {}", plural(overview.total.dead, "dead letter"));
+        let remedy = "run `toa-outbox status` to see which ones";
+        report
+            .issues
+            .push(issue(Severity::Warning, "tenants", cause, remedy));
+    }
+    // None of these keeps a relay from starting, so none fails the check.
+    let warnings = overview.issues.into_iter().map(|mut shared| {
+        shared.severity = shared.severity.min(Severity::Warning);
+        shared
+    });
+    report.issues.extend(warnings);
+
     for TenantSummary {
         tenant, problem, ..
     } in overview.tenants

@@ -577,6 +577,7 @@ impl Initializer<'_> {
             .name()
             .cloned()
             .unwrap_or_else(|| outbox.component.id());
+        let name = snapshot.published_name(&name);
         let kept_for = format_retention(retention, &table);
         let mut notes = vec!["ready".to_owned()];
         for applied in pending {
@@ -588,8 +589,8 @@ impl Initializer<'_> {
         notes.push(format!(
             "its name is {name}, and finished rows are kept {kept_for}"
         ));
-        if let Some(former) = former_name
-            && *former != name
+        if let Some(former) = former_name.map(|former| snapshot.published_name(former))
+            && former != name
         {
             notes.push(format!(
                 "a relay that is running sends its events as {former} until it restarts"

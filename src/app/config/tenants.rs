@@ -89,7 +89,8 @@ impl Config {
             return Err(self.layer.error("tenant", tenant.as_str(), problem));
         }
         if !self.process.may_create && directory.find(tenant.as_str()).await?.is_none() {
-            let problem = "it does not exist; `toa-outbox status --all` lists the tenants";
+            let problem =
+                "it does not exist, or is the home; `toa-outbox status --all` lists the tenants";
             return Err(self.layer.error("tenant", tenant.as_str(), problem));
         }
         Ok(directory.open(tenant))

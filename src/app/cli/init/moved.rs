@@ -67,6 +67,7 @@ impl Moved {
         let home = directory.home().clone();
         let tenants = directory.list().await?.tenants;
         let mut is_changed = false;
+        let mut undecided = 0;
         for database in tenants.iter().map(|it| directory.open(it)).chain([home]) {
             let registry = Registry::new(&database);
             let outboxes = registry
@@ -78,10 +79,8 @@ impl Moved {
 
             if let Some(Tenancy { tenant, .. }) = database.tenancy() {
                 if !moved.keeps_schema(tenant.as_str()) {
-                    print_stderr(&format!(
-                        "{tenant}: {}; pass --tenant to decide",
-                        moved.cause()
-                    ));
+                    print_stderr(&format!("{tenant}: {}", moved.cause()));
+                    undecided += 1;
                     continue;
                 }
                 let json = json!({ "tenant": tenant.as_str() });
@@ -91,6 +90,12 @@ impl Moved {
             is_changed = true;
         }
 
+        if undecided > 0 {
+            let tenants = counted(undecided, "tenant needs", "tenants each need");
+            return Err(CliError::Failed(format!(
+                "{tenants} a decision; repeat this with --tenant NAME"
+            )));
+        }
         if !is_changed {
             print_stderr("nothing was changed");
         }
@@ -167,8 +172,9 @@ impl Moved {
 
             let rows = counted(copy.deleted, "inherited row", "inherited rows");
             let mut text = format!("{table}: deleted {rows}");
-            if let Some((name, original)) = copy.name.as_ref().zip(snapshot.stored_name(table))
-                && name != original
+            let name = copy.name.map(|name| snapshot.published_name(&name));
+            if let Some((name, original)) = name.as_ref().zip(snapshot.stored_name(table))
+                && *name != snapshot.published_name(original)
             {
                 let keep = CliCommand::init(table).option("--name", original);
                 text += &format!(
@@ -178,7 +184,7 @@ impl Moved {
                 );
             }
 
-            let json = json!({ "outbox": table, "name": copy.name, "deleted": copy.deleted });
+            let json = json!({ "outbox": table, "name": name, "deleted": copy.deleted });
             output.print(&json, text)?;
         }
         Ok(())
