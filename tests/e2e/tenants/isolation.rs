@@ -66,6 +66,38 @@ async fn failing_events_of_one_tenant_hold_back_no_other() {
     assert_eq!(bad.unpublished().await, 50);
 }
 
+#[store_test(mongodb, postgres)]
+async fn dead_letter_is_logged_with_its_tenant_and_reported() {
+    let home = home().await;
+    let tenant = home.create_tenant("a").await;
+    home.hook.respond_with(|_| Reply::status(422));
+    let sidecar = home.start().ready().await;
+    tenant.write(1).await;
+
+    let name = home.tenant_name("a");
+    let line = sidecar.wait_for_log("message dead-lettered").await;
+    assert!(line.contains(&format!("--tenant {name}")), "{line}");
+    assert!(line.contains(&format!("tenant=\"{name}\"")), "{line}");
+
+    assert!(sidecar.stop().await.success());
+    let check = home.run("check").await;
+    check.line("1 dead letter");
+    check.line("no instance runs it");
+}
+
+#[store_test(postgres)]
+async fn tenant_with_an_altered_table_is_named() {
+    let home = home().await;
+    let tenant = home.create_tenant("a").await;
+    tenant.write(1).await;
+    tenant
+        .execute("ALTER TABLE orders_outbox RENAME COLUMN payload TO body")
+        .await;
+
+    let _sidecar = home.start().ready().await;
+    wait_problem(&home, "a", "payload").await;
+}
+
 #[store_test(mongodb)]
 async fn tenant_with_its_own_sidecar_is_refused_until_that_stops() {
     let home = home().await;

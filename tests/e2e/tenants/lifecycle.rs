@@ -161,6 +161,7 @@ async fn instances_share_the_tenants_and_take_over() {
         assert_delivers(tenant, 5).await;
     }
     wait_tenants(&second, TENANTS, 0).await;
+    second.wait_page("/readyz", 200, "128 of 128").await;
 }
 
 #[store_test(mongodb, postgres)]

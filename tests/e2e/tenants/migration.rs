@@ -410,10 +410,52 @@ async fn rows_wait_while_a_sink_selects_the_old_names() {
     let shared = home.start().ready().await;
     shared.wait_for_log("sink hook had events of").await;
     wait_status(&home, "sink hook had events of").await;
+    wait_status(&home, "The backlog has 3 rows").await;
     assert!(shared.stop().await.success());
 
     let _shared = corrected.start();
     home.wait_received("hook", &ids).await;
+}
+
+#[store_test(mongodb, postgres)]
+async fn idle_sidecar_that_was_not_stopped_is_reported() {
+    let home = home().await;
+    let single = create_single(&home, "a", Names::AfterDatabase).await;
+    single.write(1).await;
+    let _own = single.start().ready().await;
+    single.wait_published().await;
+
+    home.run("init").await;
+    wait_status(&home, "serves it as a single database").await;
+    let shared = home.start().ready().await;
+    shared
+        .wait_page("/readyz", 200, &home.tenant_name("a"))
+        .await;
+}
+
+#[store_test(mongodb, postgres)]
+async fn check_before_the_first_run_blames_no_tenant() {
+    let home = home().await;
+    let mut single = create_single(&home, "a", Names::AfterDatabase).await;
+    let old_names = format!("events = ['{}.orders.*']", home.tenant_name("a"));
+    single.config = home.sink("hook", &old_names);
+    assert!(single.start().ready().await.stop().await.success());
+
+    home.run("init").await;
+    let check = home.run("check").await.stdout;
+    assert!(!check.contains("its rows wait"), "{check}");
+}
+
+#[store_test(postgres)]
+async fn schema_with_a_hyphen_can_have_its_own_sidecar() {
+    let home = home().await;
+    let tenant = home.create_tenant("42").await;
+    let mut single = tenant.clone().with("SCHEMA", home.tenant_name("42"));
+    single.settings.remove("TENANTS");
+    single.run(&format!("init {OUTBOX} --print")).await;
+
+    let _own = single.start().ready().await;
+    super::assert_delivers(&tenant, 3).await;
 }
 
 #[store_test(mongodb, postgres)]

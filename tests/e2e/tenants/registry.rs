@@ -113,7 +113,8 @@ async fn copy_with_unfinished_rows_waits_for_init() {
     copy(&home, "a", "restored").await;
     let sidecar = home.start().ready().await;
     wait_problem(&home, "restored", "init --restored").await;
-    sidecar.wait_for_log("cannot serve a tenant").await;
+    let line = sidecar.wait_for_log("cannot serve a tenant").await;
+    assert!(line.contains("`toa-outbox --tenant "), "{line}");
     let restored = home.tenant("restored");
     assert_eq!(restored.unpublished().await, 2);
 
@@ -143,6 +144,61 @@ async fn rows_that_are_copied_before_their_manifest_are_not_sent() {
     })
     .await;
     assert_eq!(home.received("hook").len(), 1);
+}
+
+#[store_test(mongodb)]
+async fn rows_that_are_copied_after_their_manifest_are_not_sent() {
+    let home = home().await;
+    let original = home.create_tenant("a").await;
+    let sidecar = home.start().ready().await;
+    assert_delivers(&original, 1).await;
+    sidecar.stop().await;
+    let ids = original.qualify(&original.write(2).await);
+
+    let client = home.mongo().client();
+    let copies = ["absent", "empty"].map(|suffix| home.tenant_name(suffix));
+    let from = home.tenant_name("a");
+    for to in &copies {
+        copy_collection(client, "outbox_sinks", &from, to).await;
+    }
+    let empty = client.database(&copies[1]);
+    empty.create_collection(OUTBOX).await.unwrap();
+
+    // The original is left out, so that its rows stay unfinished.
+    let only_copies = home.clone().with("TENANTS", copies.join(" "));
+    let sidecar = only_copies.start().ready().await;
+    for to in &copies {
+        let waits = format!("{to}: its rows wait for the end of a restore");
+        sidecar.wait_for_log(&waits).await;
+        copy_collection(client, OUTBOX, &from, to).await;
+    }
+    sidecar.stop().await;
+
+    let _sidecar = home.start().ready().await;
+    home.wait_received("hook", &ids).await;
+    let status = home.run("status").await.stdout;
+    assert!(status.contains("2 with a problem"), "{status}");
+    assert_eq!(home.received("hook").len(), 3);
+}
+
+#[store_test(mongodb, postgres)]
+async fn copy_keeps_the_names_of_the_home() {
+    let home = home().await;
+    let original = home.create_tenant("a").await;
+    let sidecar = home.start().ready().await;
+    assert_delivers(&original, 1).await;
+    sidecar.stop().await;
+    original.write(2).await;
+    copy(&home, "a", "new").await;
+
+    home.assert_fails("init --copied-at now", "needs a decision")
+        .await;
+    let new = home.tenant("new");
+    let accepted = new.run("init --copied-at now").await.stdout;
+    assert!(!accepted.contains("its name is"), "{accepted}");
+
+    let name = format!("its name is {}.orders,", home.name);
+    new.run("init").await.line(&name);
 }
 
 #[store_test(postgres)]
