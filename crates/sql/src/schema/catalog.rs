@@ -33,7 +33,11 @@ impl SqlHandle {
     pub(crate) async fn table_names(&self) -> Result<Vec<String>> {
         let sql = match self.dialect {
             Dialect::Postgres => {
-                "SELECT tablename::text FROM pg_tables WHERE schemaname = current_schema()"
+                // Unlike `pg_tables`, this does not scan the tables of all other schemas.
+                "SELECT relname::text FROM pg_depend JOIN pg_class ON pg_class.oid = objid \
+                 WHERE refclassid = 'pg_namespace'::regclass AND classid = 'pg_class'::regclass \
+                 AND refobjid = (SELECT oid FROM pg_namespace WHERE nspname = current_schema()) \
+                 AND relkind IN ('r', 'p')"
             }
             Dialect::MySql => {
                 "SELECT table_name FROM information_schema.tables \
