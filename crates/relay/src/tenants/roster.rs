@@ -14,10 +14,22 @@ use tokio_util::sync::CancellationToken;
 use super::survey::Survey;
 use crate::relay::Relay;
 
+/// One in this many sweeps of a tenant is a survey, even if a probe would do.
+const SURVEY_EVERY: u128 = 5;
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum State {
     Asleep,
     Awake,
+}
+
+/// What a sweep has to do for a tenant.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Visit {
+    Survey,
+    /// Only look for rows in these outboxes, because the last survey found nothing to do, and there
+    /// was no sign of a change since.
+    Probe(Vec<String>),
 }
 
 /// Why a tenant is woken.
@@ -77,6 +89,8 @@ pub(super) struct Entry {
     /// When this instance last swept it, or else became responsible for it.
     pub(super) swept_at: Instant,
     sweep_at: Instant,
+    /// Whether `survey` may be outdated by more than new rows.
+    needs_survey: bool,
     found_at: Instant,
     /// When it last had an insert, whichever instance owned it then.
     hinted_at: Option<Instant>,
@@ -92,6 +106,7 @@ impl Entry {
             survey: Ok(Survey::default()),
             swept_at: now,
             sweep_at: now,
+            needs_survey: true,
             found_at: now,
             hinted_at: None,
         }
@@ -149,6 +164,7 @@ impl Roster {
     ) -> Option<Arc<Signals>> {
         let mut entries = lock(&self.entries);
         let entry = entries.entry(tenant.clone()).or_insert_with_key(Entry::new);
+        entry.needs_survey = true;
         if let Some(signals) = &entry.signals {
             signals.add(cause);
             return None;
@@ -211,6 +227,7 @@ impl Roster {
                 entry.sweep_at = entry.sweep_at.min(now + delay);
             }
             entry.signals = None;
+            entry.needs_survey = true;
             entry.failure = failure.map(|cause| (cause, now));
         }
     }
@@ -219,12 +236,18 @@ impl Roster {
         let now = Instant::now();
         for entry in lock(&self.entries).values_mut() {
             entry.sweep_at = now;
+            entry.needs_survey = true;
         }
     }
 
     /// Returns the tenants in `state` and in the `owned` lanes whose sweep is due, or whose last one
     /// is older than `max_age`. Schedules their next one.
-    pub(super) fn take_due(&self, state: State, owned: &[u8], max_age: Duration) -> Vec<Tenant> {
+    pub(super) fn take_due(
+        &self,
+        state: State,
+        owned: &[u8],
+        max_age: Duration,
+    ) -> Vec<(Tenant, Visit)> {
         let now = Instant::now();
         let mut due = Vec::new();
         for (tenant, entry) in lock(&self.entries).iter_mut() {
@@ -233,10 +256,22 @@ impl Roster {
                 entry.swept_at = now;
             } else if is_due && entry.state() == state {
                 entry.sweep_at = self.next_sweep(entry.lane, now);
-                due.push(tenant.clone());
+                due.push((tenant.clone(), self.next_visit(entry, now)));
             }
         }
         due
+    }
+
+    fn next_visit(&self, entry: &mut Entry, now: Instant) -> Visit {
+        // The lanes take turns, which spreads the load.
+        let periods = (now - self.started_at).as_millis() / self.sweep_period.as_millis();
+        let has_turn = (periods + u128::from(entry.lane)).is_multiple_of(SURVEY_EVERY);
+        if mem::take(&mut entry.needs_survey) || has_turn || entry.state() == State::Awake {
+            return Visit::Survey;
+        }
+
+        let tables = entry.survey.as_ref().ok().and_then(Survey::finished_tables);
+        tables.map_or(Visit::Survey, Visit::Probe)
     }
 
     /// Gives each lane its own moment in the period, which spreads the load.
@@ -258,6 +293,13 @@ impl Roster {
         }
     }
 
+    /// Records that a probe has found no row, so that the last survey still holds.
+    pub(super) fn record_probe(&self, tenant: &Tenant) {
+        if let Some(entry) = lock(&self.entries).get_mut(tenant) {
+            entry.swept_at = Instant::now();
+        }
+    }
+
     /// Calls `visit` for each tenant in the `owned` lanes, in the order of their names.
     pub(super) fn for_each(&self, owned: &[u8], mut visit: impl FnMut(&Tenant, &Entry)) {
         for (tenant, entry) in lock(&self.entries).iter() {
@@ -265,5 +307,41 @@ impl Roster {
                 visit(tenant, entry);
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::advance;
+
+    use super::*;
+
+    const PERIOD: Duration = Duration::from_mins(1);
+
+    /// Returns `true` for each of the next `count` sweeps of `tenant` that is a survey.
+    async fn surveys(roster: &Roster, tenant: &Tenant, count: usize) -> Vec<bool> {
+        let mut surveys = Vec::new();
+        for _ in 0..count {
+            advance(PERIOD).await;
+            let due = roster.take_due(State::Asleep, &[tenant.lane()], Duration::MAX);
+            surveys.push(due[0].1 == Visit::Survey);
+        }
+        surveys
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn quiet_tenant_is_probed_between_surveys() {
+        // Its lane is 2, so the third period is its turn.
+        let tenant = Tenant::parse("acme").unwrap();
+        let roster = Roster::new(PERIOD);
+        roster.replace(vec![tenant.clone()], Instant::now());
+        let expected = [true, false, true, false, false, false, false, true];
+        assert_eq!(surveys(&roster, &tenant, 8).await, expected);
+
+        roster.sweep_all_now();
+        assert_eq!(surveys(&roster, &tenant, 2).await, [true, false]);
+
+        roster.record_sweep(&tenant, Err("locked".into()));
+        assert_eq!(surveys(&roster, &tenant, 2).await, [true, true]);
     }
 }

@@ -104,6 +104,16 @@ impl Survey {
         }
         Ok(survey)
     }
+
+    /// Returns the tables of the outboxes if none has an unfinished row, or other work for a relay.
+    pub(super) fn finished_tables(&self) -> Option<Vec<String>> {
+        let is_finished = |outbox: &OutboxSurvey| {
+            let mut sinks = outbox.sinks.iter();
+            outbox.backlog.rows == 0 && sinks.all(|sink| sink.dead == 0 && sink.waiting.is_empty())
+        };
+        let tables = self.outboxes.iter().map(|outbox| outbox.table.clone());
+        (!self.needs_relay && self.outboxes.iter().all(is_finished)).then(|| tables.collect())
+    }
 }
 
 impl OutboxSurvey {

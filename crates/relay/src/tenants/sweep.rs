@@ -1,4 +1,4 @@
-//! [Surveys](Survey) every tenant of this instance periodically, and wakes those that need it.
+//! [Visits](Visit) every tenant of this instance periodically, and wakes those that need it.
 
 use std::{
     collections::HashMap,
@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::{
     Tenants,
-    roster::{State, Wake},
+    roster::{State, Visit, Wake},
     survey::{Survey, SurveyLimits},
 };
 use crate::{
@@ -78,13 +78,21 @@ impl Sweep<'_> {
             };
 
             stream::iter(roster.take_due(state, &home.lanes.list(), max_age))
-                .for_each_concurrent(CONCURRENCY, |tenant| self.visit(tenant))
+                .for_each_concurrent(CONCURRENCY, |(tenant, visit)| self.visit(tenant, visit))
                 .await;
             sleep(CHECK_INTERVAL).await;
         }
     }
 
-    async fn visit(&self, tenant: Tenant) {
+    async fn visit(&self, tenant: Tenant, visit: Visit) {
+        // Without hints, only a survey finds a new outbox. It also reports why a probe has failed.
+        if let Visit::Probe(tables) = visit
+            && !self.tenants.watching.is_failing()
+            && let Ok(Ok(false)) = timeout(TIMEOUT, self.may_have_work(&tenant, &tables)).await
+        {
+            return self.tenants.roster.record_probe(&tenant);
+        }
+
         let timed_out = |_| Err(Error::store("sweeping", tenant.as_str(), "timed out"));
         let result = timeout(TIMEOUT, self.survey(&tenant)).await;
         let result = result.unwrap_or_else(timed_out);
@@ -98,6 +106,21 @@ impl Sweep<'_> {
         if must_wake {
             self.tenants.wake(&tenant, Wake::Sweep);
         }
+    }
+
+    async fn may_have_work(&self, tenant: &Tenant, tables: &[String]) -> Result<bool> {
+        let home = &self.tenants.home;
+        let database = self.tenants.directory.open(tenant);
+        let horizon = limits(&home.settings, MAX_COUNT).horizon;
+        let until = home.registry.now().saturating_add(millis(horizon));
+
+        for table in tables {
+            let store = database.store(table, StoreOptions::default());
+            if store.may_have_work(until).await? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Also deletes the expired dead letters, which is too little work to wake the tenant for.
