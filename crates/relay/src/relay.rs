@@ -109,6 +109,9 @@ pub use supervisor::ShutdownReport;
 /// Upper bound on the time a completion waits to be batched with others.
 const MAX_LINGER: Duration = Duration::from_millis(500);
 
+/// The same for a tenant with few events. An update for each would be most of its cost.
+const MAX_SPARSE_LINGER: Duration = Duration::from_millis(2500);
+
 /// The longest wait for lanes, before a poll on demand or a shutdown. Longer than the default
 /// lease.
 const ASSIGNMENT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -408,6 +411,9 @@ impl Relay {
             registry: self.registry.clone(),
             in_flight: outbox.in_flight().clone(),
             linger,
+            sparse_linger: outbox
+                .is_of_tenant()
+                .then(|| (self.settings.interval / 2).min(MAX_SPARSE_LINGER)),
             flush_rx: self.flush_rx.clone(),
             timer: outbox.timer().clone(),
             sinks: sinks.to_vec(),

@@ -53,6 +53,22 @@ async fn new_tenant_is_woken_by_its_first_row() {
     assert_delivers(&home.create_tenant("second").await, 3).await;
 }
 
+/// The poll for the second row finds only the first, which is not marked yet. The next full poll
+/// would come after an hour.
+#[store_test(mongodb)]
+async fn row_of_a_writer_whose_clock_is_ahead_needs_no_full_poll() {
+    let home = home().await.with("INTERVAL", "1h");
+    let _sidecar = home.start().ready().await;
+    let tenant = home.create_tenant("a").await;
+    assert_delivers(&tenant, 1).await;
+
+    for lead_ms in [0, 1000] {
+        let row = with(event(EVENT, 1), doc! { "pending": now_millis() + lead_ms });
+        let id = tenant.insert(row).await;
+        home.wait_received("hook", &tenant.qualify(&[id])).await;
+    }
+}
+
 #[store_test(mongodb)]
 async fn sweep_does_not_warn_about_the_indexes_of_a_new_tenant() {
     let home = home().await;

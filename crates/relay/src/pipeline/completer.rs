@@ -67,6 +67,9 @@ const CONCURRENCY: usize = 2;
 /// How long a row waits for its remaining outcomes after the latest one.
 const PARTIAL_LINGER: Duration = Duration::from_millis(500);
 
+/// A batch with fewer rows is *sparse*, if all were delivered.
+const SPARSE_ROWS: usize = 8;
+
 pub(crate) struct Completer {
     pub(crate) store: StoreRef,
     pub(crate) routes: Arc<Routes>,
@@ -74,6 +77,8 @@ pub(crate) struct Completer {
     pub(crate) in_flight: Arc<InFlight>,
     /// How long a row waits to be batched. Longer means fewer updates but more repeats on a crash.
     pub(crate) linger: Duration,
+    /// Replaces `linger` for a sparse batch.
+    pub(crate) sparse_linger: Option<Duration>,
     /// `true` while a rebalance is draining, which disables lingering.
     pub(crate) flush_rx: watch::Receiver<bool>,
     pub(crate) timer: Arc<PumpTimer>,
@@ -123,7 +128,8 @@ impl Completer {
             let (partial_linger, batch_linger) = if is_flushing {
                 (Duration::ZERO, Duration::ZERO)
             } else {
-                (PARTIAL_LINGER, self.linger)
+                let sparse_linger = self.sparse_linger.filter(|_| batch.is_sparse());
+                (PARTIAL_LINGER, sparse_linger.unwrap_or(self.linger))
             };
 
             // Write nothing new while the queue of rejected completions is full. That bounds the
@@ -617,6 +623,11 @@ impl Batch {
 
         self.ready_since.get_or_insert_with(Instant::now);
         self.ready.push(completion);
+    }
+
+    fn is_sparse(&self) -> bool {
+        let is_delivered = |completion: &Completion| completion.outcome.failures.is_empty();
+        self.ready.len() < SPARSE_ROWS && self.ready.iter().all(is_delivered)
     }
 
     fn push_partial(&mut self, completion: Completion) {

@@ -376,6 +376,13 @@ impl InFlight {
         lock(&self.state).counts
     }
 
+    /// Returns how many of `rows` are in flight, or were written during an active read.
+    pub(crate) fn count_tracked<'a>(&self, rows: impl Iterator<Item = &'a Row>) -> usize {
+        let state = lock(&self.state);
+        rows.filter(|row| state.rows.contains_key(&row.to_ref()))
+            .count()
+    }
+
     /// Waits until `condition` holds. Cancel safe.
     pub(crate) async fn wait_until(&self, mut condition: impl FnMut(Counts) -> bool) {
         loop {

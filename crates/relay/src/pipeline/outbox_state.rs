@@ -30,6 +30,9 @@ use super::{
 };
 use crate::registry::{Registry, RegistrySnapshot, cache::RegistryCache};
 
+/// The number of poll intervals between a tenant's checks that rarely find anything.
+pub(crate) const TENANT_UPKEEP_INTERVALS: u32 = 6;
+
 /// An outbox's store and routes, and this instance's lanes, rows in flight and poll timing in it.
 pub(crate) struct OutboxState {
     store: StoreRef,
@@ -92,6 +95,16 @@ impl OutboxState {
     /// Returns the time between periodic polls.
     pub(crate) fn interval(&self) -> Duration {
         self.interval
+    }
+
+    /// Returns the time between checks that rarely find anything. That is `period`, or longer for a
+    /// tenant, because hundreds may be awake.
+    pub(crate) fn quiet_period(&self, period: Duration) -> Duration {
+        if self.is_of_tenant() {
+            period * TENANT_UPKEEP_INTERVALS
+        } else {
+            period
+        }
     }
 
     /// Returns the timer, for the tasks that decide when the pumps poll.

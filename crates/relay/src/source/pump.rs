@@ -15,7 +15,15 @@
 //!
 //! See the [glossary](toa_outbox_core::glossary) for *routed*, *outstanding* and *partition*.
 
-use std::{mem, panic::resume_unwind, sync::Arc, time::Duration};
+use std::{
+    mem,
+    panic::resume_unwind,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
 use futures::{FutureExt, future::select_all};
 use toa_outbox_core::{
@@ -108,6 +116,9 @@ pub(crate) struct Pump {
     start_lane: u8,
     /// Whether the last poll stopped early, failed or was cancelled. The next one must be full.
     is_interrupted: bool,
+    /// How many rows of this poll were in flight already. Only a tenant counts them, because they
+    /// must not pass for the row of a hint.
+    repeats: AtomicUsize,
     /// At most one update that routes scheduled rows.
     routing: Mutex<JoinSet<Result<()>>>,
     /// Whether each of its sinks was available and had lanes when the latest poll began.
@@ -239,9 +250,17 @@ impl Schedule {
             self.delay = range.map_or(Duration::ZERO, |range| {
                 self.delay.clamp(range.min, range.max)
             });
+            // Once the row of a hint is found, the full polls are enough until the next hint.
+            let awaits_hint = range.is_some_and(|range| {
+                range.trigger == PollTrigger::Hints && self.delay == range.max
+            });
             let fast_poll_due = async {
                 sleep_until_opt(range.map(|range| next_tick(self.polled_at, range.min))).await;
                 let nudged = self.outbox.timer().wait_new_rows();
+                if awaits_hint {
+                    nudged.await;
+                    return true;
+                }
                 let wait = timeout_at(next_tick(self.polled_at, self.delay), nudged);
                 wait.await.is_ok()
             };
@@ -332,6 +351,7 @@ impl Pump {
             read_size,
             start_lane: 0,
             is_interrupted: false,
+            repeats: AtomicUsize::new(0),
             routing: Mutex::default(),
             serves_all: false,
             polled: CancellationToken::new(),
@@ -344,11 +364,15 @@ impl Pump {
         self.polled.clone()
     }
 
-    /// Returns the number of rows, or `None` if the poll failed.
+    /// Returns the number of rows without the `repeats`, or `None` if the poll failed.
     async fn poll(&mut self, kind: PollKind) -> Option<u64> {
         let started = Instant::now();
+        self.repeats.store(0, Relaxed);
         let result = self.try_poll(kind).await;
-        let rows = self.operation.record(result);
+        let repeats = self.repeats.load(Relaxed) as u64;
+        let rows = self
+            .operation
+            .record(result.map(|rows| rows.saturating_sub(repeats)));
         if let Some(rows @ 1..) = rows {
             tracing::debug!(
                 rows,
@@ -548,6 +572,12 @@ impl Pump {
             && let Some(candidates) = self.decode(&mut fetched, owned, &mut scheduled).await
         {
             let read_time = reading_since.elapsed();
+            if self.outbox.is_of_tenant() {
+                let rows = candidates.iter().map(|candidate| &*candidate.row);
+                let repeats = self.outbox.in_flight().count_tracked(rows);
+                self.repeats.fetch_add(repeats, Relaxed);
+            }
+
             // `send` stops early if no sink can accept a row, or if `read` has expired.
             let count = self.send(&candidates, read).await;
             stopped_at = candidates.get(count).map(|unsent| unsent.row.lane);

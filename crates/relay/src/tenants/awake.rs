@@ -14,6 +14,7 @@ use tokio::time::Instant;
 
 use super::{Tenants, restore, roster::Signals, survey::Survey, sweep};
 use crate::{
+    pipeline::outbox_state::TENANT_UPKEEP_INTERVALS,
     registry::{Registry, cache::RegistryCache},
     relay::{
         Relay,
@@ -128,6 +129,8 @@ impl Awake<'_> {
         let interval = home.settings.interval;
         let mut tick = ticker(interval);
         let mut awake_until = Instant::now() + interval * MIN_INTERVALS;
+        // A relay of this database alone may have started together with this one.
+        let mut recheck_at = Instant::now() + interval / 2;
         // The outboxes that have had an insert in this interval, but are not attached.
         let mut unattached = BTreeSet::new();
 
@@ -148,7 +151,10 @@ impl Awake<'_> {
                     if !home.lanes.owns(self.tenant.lane()) || running.relay.has_lost_manifest() {
                         return Ok(());
                     }
-                    running.relay.registry().check_unserved().await?;
+                    if Instant::now() >= recheck_at {
+                        running.relay.registry().check_unserved().await?;
+                        recheck_at = Instant::now() + interval * TENANT_UPKEEP_INTERVALS;
+                    }
                     if Instant::now() >= awake_until && !self.has_work(&running.relay).await {
                         return Ok(());
                     }

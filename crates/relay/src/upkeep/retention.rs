@@ -23,7 +23,10 @@ pub(crate) struct Cleaner {
 
 impl Cleaner {
     pub(crate) async fn run(self) {
-        let interval = self.outbox.interval().max(MIN_INTERVAL);
+        let interval = self
+            .outbox
+            .quiet_period(self.outbox.interval())
+            .max(MIN_INTERVAL);
         let mut applied = None;
         loop {
             if let Err(error) = self.apply(&mut applied).await {

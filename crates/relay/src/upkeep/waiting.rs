@@ -119,7 +119,9 @@ impl Prober {
             let activity = self.outbox.activity();
             let partitions = operation.record(self.run_once().await);
 
+            let mut period = period;
             if partitions == Some(0) {
+                period = self.outbox.quiet_period(period);
                 // Such a sink has only the messages that another kind of sink left under its name.
                 if !self.sink.driver().reports_unroutable() {
                     return;

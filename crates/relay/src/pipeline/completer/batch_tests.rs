@@ -39,6 +39,20 @@ async fn batch_lingers_from_its_first_outcome() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn batch_is_sparse_until_it_has_many_rows_or_a_failure() {
+    let mut batch = Batch::default();
+    for _ in 0..SPARSE_ROWS {
+        assert!(batch.is_sparse());
+        batch.push_ready(delivered("a"));
+    }
+    assert!(!batch.is_sparse());
+
+    let mut batch = Batch::default();
+    batch.push_ready(completion("b", &[(0, failed())]));
+    assert!(!batch.is_sparse());
+}
+
+#[tokio::test(start_paused = true)]
 async fn full_batch_does_not_linger() {
     let mut batch = Batch::default();
     (0..(CONCURRENCY + 1) * BATCH_SIZE).for_each(|_| batch.push_ready(delivered("a")));

@@ -216,6 +216,7 @@ async fn run_instance(sim: Arc<Simulation>, number: u64, seed: u64, sinks: &[&st
         registry: cache.clone(),
         in_flight: in_flight.clone(),
         linger: Duration::from_millis(20),
+        sparse_linger: None,
         flush_rx: watch::channel(false).1,
         timer: Arc::default(),
         sinks: Vec::new(),

@@ -70,6 +70,7 @@ async fn completer(
             .unwrap(),
         in_flight: in_flight.clone(),
         linger: Duration::ZERO,
+        sparse_linger: None,
         flush_rx: watch::channel(false).1,
         timer: Arc::default(),
         sinks: Vec::new(),
