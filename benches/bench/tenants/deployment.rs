@@ -118,6 +118,10 @@ impl<S: TenantStore> Deployment<S> {
         receive(&mut subscription, &commits).await;
         let result = (start.elapsed(), sidecar.peak_memory());
 
+        // `init` has asked to wake each tenant, which must not be left to the next sidecar.
+        if self.has_tenants() {
+            self.wait_asleep().await;
+        }
         sidecar.stop().await;
         subscription.close().await;
         result
