@@ -12,7 +12,8 @@ use crate::model::{canonical::digest, lane::LANES};
 pub const TENANT_HEADER: &str = "toa-tenant";
 
 /// The error of a template or a filter that needs a tenant.
-pub(super) const NO_TENANT: &str = "the event has no tenant; write it in one of the `tenants`, or else set `tenant` in the sidecar's settings";
+pub(super) const NO_TENANT: &str = "the event has no tenant; write it in one of the `tenants`, or \
+    else set `tenant` in the sidecar's settings";
 
 /// The limit of both MongoDB and PostgreSQL.
 const MAX_NAME_BYTES: usize = 63;

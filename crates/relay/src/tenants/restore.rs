@@ -56,7 +56,8 @@ pub(super) async fn check_finished(
 }
 
 /// Returns `true` if a pause in the inserts marks the end of a copy that builds no indexes. That
-/// needs a stream of all inserts, and rows in each outbox, whose copy might otherwise be yet to start.
+/// needs a stream of all inserts, and rows in each outbox, whose copy might otherwise be yet to
+/// start.
 async fn has_all_rows(registry: &Registry, snapshot: &RegistrySnapshot) -> Result<bool> {
     let new_rows = registry.database().capabilities().new_rows;
     if !matches!(new_rows, NewRows::Stream(_)) || !snapshot.has_moved() {

@@ -240,8 +240,8 @@ impl Roster {
         }
     }
 
-    /// Returns the tenants in `state` and in the `owned` lanes whose sweep is due, or whose last one
-    /// is older than `max_age`. Schedules their next one.
+    /// Returns the tenants in `state` and in the `owned` lanes whose sweep is due, or whose last
+    /// one is older than `max_age`. Schedules their next one.
     pub(super) fn take_due(
         &self,
         state: State,
