@@ -109,7 +109,8 @@ pub use supervisor::ShutdownReport;
 /// Upper bound on the time a completion waits to be batched with others.
 const MAX_LINGER: Duration = Duration::from_millis(500);
 
-/// The same for a tenant with few events. An update for each would be most of its cost.
+/// Replaces [`MAX_LINGER`] for a tenant with few events, which would otherwise need an update for
+/// each.
 const MAX_SPARSE_LINGER: Duration = Duration::from_millis(2500);
 
 /// The longest wait for lanes, before a poll on demand or a shutdown. Longer than the default

@@ -60,7 +60,7 @@ impl TableName {
     pub fn check_schema(name: &str, dialect: Dialect) -> Result<()> {
         let expected = if dialect == Dialect::Sqlite {
             "SQLite has no schemas; use an unqualified table name"
-        } else if !is_quotable(name) {
+        } else if !is_schema_name(name) {
             "expected up to 63 of a-z, 0-9, _ and -"
         } else {
             return Ok(());
@@ -71,7 +71,7 @@ impl TableName {
 }
 
 /// Accepts more than [`is_identifier`], because a schema may be named like the tenant `tenant-42`.
-fn is_quotable(schema: &str) -> bool {
+fn is_schema_name(schema: &str) -> bool {
     (1..=MAX_NAME_LEN).contains(&schema.len())
         && schema
             .bytes()

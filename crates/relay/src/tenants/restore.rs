@@ -32,7 +32,7 @@ pub(super) async fn check_finished(
         return refuse("it has the records of another database, but no outbox");
     }
 
-    let has_ended = is_quiet && has_all_rows(registry, snapshot).await?;
+    let has_ended = is_quiet && may_end_without_indexes(registry, snapshot).await?;
     for table in tables {
         let store = database.store(&table, StoreOptions::default());
         let is_suspect = if snapshot.moved(&table).is_some() {
@@ -58,7 +58,7 @@ pub(super) async fn check_finished(
 /// Returns `true` if a pause in the inserts marks the end of a copy that builds no indexes. That
 /// needs a stream of all inserts, and rows in each outbox, whose copy might otherwise be yet to
 /// start.
-async fn has_all_rows(registry: &Registry, snapshot: &RegistrySnapshot) -> Result<bool> {
+async fn may_end_without_indexes(registry: &Registry, snapshot: &RegistrySnapshot) -> Result<bool> {
     let new_rows = registry.database().capabilities().new_rows;
     if !matches!(new_rows, NewRows::Stream(_)) || !snapshot.has_moved() {
         return Ok(false);

@@ -14,8 +14,8 @@ use tokio_util::sync::CancellationToken;
 use super::survey::Survey;
 use crate::relay::Relay;
 
-/// One in this many sweeps of a tenant is a survey, even if a probe would do.
-const SURVEY_EVERY: u128 = 5;
+/// One in this many sweeps of a tenant is full, even if a fast one would do.
+const FULL_SWEEP_EVERY: u128 = 5;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum State {
@@ -23,13 +23,13 @@ pub(super) enum State {
     Awake,
 }
 
-/// What a sweep has to do for a tenant.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Visit {
-    Survey,
-    /// Only look for rows in these outboxes, because the last survey found nothing to do, and there
-    /// was no sign of a change since.
-    Probe(Vec<String>),
+pub(super) enum SweepKind {
+    /// Takes a new [`Survey`].
+    Full,
+    /// Only checks these outboxes for unfinished rows. The last survey found no work, and nothing
+    /// has invalidated it.
+    Fast(Vec<String>),
 }
 
 /// Why a tenant is woken.
@@ -247,7 +247,7 @@ impl Roster {
         state: State,
         owned: &[u8],
         max_age: Duration,
-    ) -> Vec<(Tenant, Visit)> {
+    ) -> Vec<(Tenant, SweepKind)> {
         let now = Instant::now();
         let mut due = Vec::new();
         for (tenant, entry) in lock(&self.entries).iter_mut() {
@@ -256,22 +256,22 @@ impl Roster {
                 entry.swept_at = now;
             } else if is_due && entry.state() == state {
                 entry.sweep_at = self.next_sweep(entry.lane, now);
-                due.push((tenant.clone(), self.next_visit(entry, now)));
+                due.push((tenant.clone(), self.next_kind(entry, now)));
             }
         }
         due
     }
 
-    fn next_visit(&self, entry: &mut Entry, now: Instant) -> Visit {
+    fn next_kind(&self, entry: &mut Entry, now: Instant) -> SweepKind {
         // The lanes take turns, which spreads the load.
         let periods = (now - self.started_at).as_millis() / self.sweep_period.as_millis();
-        let has_turn = (periods + u128::from(entry.lane)).is_multiple_of(SURVEY_EVERY);
+        let has_turn = (periods + u128::from(entry.lane)).is_multiple_of(FULL_SWEEP_EVERY);
         if mem::take(&mut entry.needs_survey) || has_turn || entry.state() == State::Awake {
-            return Visit::Survey;
+            return SweepKind::Full;
         }
 
         let tables = entry.survey.as_ref().ok().and_then(Survey::finished_tables);
-        tables.map_or(Visit::Survey, Visit::Probe)
+        tables.map_or(SweepKind::Full, SweepKind::Fast)
     }
 
     /// Gives each lane its own moment in the period, which spreads the load.
@@ -293,8 +293,8 @@ impl Roster {
         }
     }
 
-    /// Records that a probe has found no row, so that the last survey still holds.
-    pub(super) fn record_probe(&self, tenant: &Tenant) {
+    /// Records that a fast sweep has found no row, so that the last survey still holds.
+    pub(super) fn record_fast_sweep(&self, tenant: &Tenant) {
         if let Some(entry) = lock(&self.entries).get_mut(tenant) {
             entry.swept_at = Instant::now();
         }
@@ -318,19 +318,19 @@ mod tests {
 
     const PERIOD: Duration = Duration::from_mins(1);
 
-    /// Returns `true` for each of the next `count` sweeps of `tenant` that is a survey.
+    /// Returns `true` for each of the next `count` sweeps of `tenant` that is full.
     async fn surveys(roster: &Roster, tenant: &Tenant, count: usize) -> Vec<bool> {
         let mut surveys = Vec::new();
         for _ in 0..count {
             advance(PERIOD).await;
             let due = roster.take_due(State::Asleep, &[tenant.lane()], Duration::MAX);
-            surveys.push(due[0].1 == Visit::Survey);
+            surveys.push(due[0].1 == SweepKind::Full);
         }
         surveys
     }
 
     #[tokio::test(start_paused = true)]
-    async fn quiet_tenant_is_probed_between_surveys() {
+    async fn quiet_tenant_gets_fast_sweeps_between_full_ones() {
         // Its lane is 2, so the third period is its turn.
         let tenant = Tenant::parse("acme").unwrap();
         let roster = Roster::new(PERIOD);

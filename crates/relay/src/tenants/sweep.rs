@@ -1,4 +1,4 @@
-//! [Visits](Visit) every tenant of this instance periodically, and wakes those that need it.
+//! [Sweeps](SweepKind) every tenant of this instance periodically, and wakes those that need it.
 
 use std::{
     collections::HashMap,
@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::{
     Tenants,
-    roster::{State, Visit, Wake},
+    roster::{State, SweepKind, Wake},
     survey::{Survey, SurveyLimits},
 };
 use crate::{
@@ -78,19 +78,19 @@ impl Sweep<'_> {
             };
 
             stream::iter(roster.take_due(state, &home.lanes.list(), max_age))
-                .for_each_concurrent(CONCURRENCY, |(tenant, visit)| self.visit(tenant, visit))
+                .for_each_concurrent(CONCURRENCY, |(tenant, kind)| self.visit(tenant, kind))
                 .await;
             sleep(CHECK_INTERVAL).await;
         }
     }
 
-    async fn visit(&self, tenant: Tenant, visit: Visit) {
-        // Without hints, only a survey finds a new outbox. It also reports why a probe has failed.
-        if let Visit::Probe(tables) = visit
+    async fn visit(&self, tenant: Tenant, kind: SweepKind) {
+        // Without hints, only a survey finds a new outbox. It also reports a failed check.
+        if let SweepKind::Fast(tables) = kind
             && !self.tenants.watching.is_failing()
             && let Ok(Ok(false)) = timeout(TIMEOUT, self.may_have_work(&tenant, &tables)).await
         {
-            return self.tenants.roster.record_probe(&tenant);
+            return self.tenants.roster.record_fast_sweep(&tenant);
         }
 
         let timed_out = |_| Err(Error::store("sweeping", tenant.as_str(), "timed out"));
