@@ -42,11 +42,11 @@ impl TableName {
             None => (None, name),
         };
 
-        let is_valid_schema = schema.is_none_or(|schema| is_identifier(schema, MAX_NAME_LEN));
-        if !is_valid_schema || !is_identifier(table, MAX_TABLE_LEN) || table == META {
+        if !schema.is_none_or(is_schema_name) || !is_table_name(table) {
             let expected = format!(
-                "expected TABLE or SCHEMA.TABLE, of a-z, 0-9 and _ and not starting with a digit; \
-                 a table name has at most {MAX_TABLE_LEN} characters and is not {META}"
+                "expected TABLE or SCHEMA.TABLE, of a-z, 0-9 and _, and in a schema also -; a \
+                 table name has at most {MAX_TABLE_LEN} characters, does not start with a digit, \
+                 and is not {META}"
             );
             return Err(Error::setting("table", "name", mask_uris(name), expected));
         }
@@ -70,7 +70,7 @@ impl TableName {
     }
 }
 
-/// Accepts more than [`is_identifier`], because a schema may be named like the tenant `tenant-42`.
+/// Accepts more than [`is_table_name`], because a schema may be named like the tenant `tenant-42`.
 fn is_schema_name(schema: &str) -> bool {
     (1..=MAX_NAME_LEN).contains(&schema.len())
         && schema
@@ -78,8 +78,9 @@ fn is_schema_name(schema: &str) -> bool {
             .all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_' | b'-'))
 }
 
-fn is_identifier(name: &str, max_len: usize) -> bool {
-    (1..=max_len).contains(&name.len())
+fn is_table_name(name: &str) -> bool {
+    (1..=MAX_TABLE_LEN).contains(&name.len())
+        && name != META
         && !name.starts_with(|first: char| first.is_ascii_digit())
         && name
             .bytes()

@@ -49,9 +49,10 @@ async function runAsync(steps) {
 }
 
 function* openTable(adapter, name) {
-  if (typeof name !== 'string' || !/^([a-z_][a-z0-9_]{0,62}\.)?[a-z_][a-z0-9_]{0,39}$/.test(name)) {
-    const rule = 'lowercase letters, digits and underscores, not starting with a digit, with at most 63 and 40 characters'
-    throw new TypeError(`table must be [schema.]table in ${rule}, but is ${describe(name)}`)
+  if (typeof name !== 'string' || !/^([a-z0-9_-]{1,63}\.)?[a-z_][a-z0-9_]{0,39}$/.test(name)) {
+    const rule = 'lowercase letters, digits and underscores, with at most 63 and 40 characters'
+    const exception = 'only the schema may have hyphens, or start with a digit'
+    throw new TypeError(`table must be [schema.]table in ${rule}, but is ${describe(name)}; ${exception}`)
   }
 
   // Do not yield needlessly: the first statement must be sent before the caller can roll back.

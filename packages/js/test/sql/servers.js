@@ -385,6 +385,15 @@ test('one of several starting consumers claims a message in a qualified table', 
   assert.deepEqual((await Promise.all(Array.from({ length: 4 }, consume))).sort(), [false, false, false, true])
 })
 
+test('a schema may be named like a tenant', { skip: isMysql }, async (t) => {
+  await query('CREATE SCHEMA "42-tenant"')
+  t.after(() => query('DROP SCHEMA "42-tenant" CASCADE'))
+  await query('CREATE TABLE "42-tenant".outbox (LIKE outbox INCLUDING ALL)')
+
+  await transaction((db) => emit(db, { name: 'placed', id: 'a' }, { table: '42-tenant.outbox' }))
+  assert.deepEqual(await query('SELECT event_id FROM "42-tenant".outbox'), [['a']])
+})
+
 test('prune deletes only old records', async () => {
   await transaction((db) => inbox.claim(db, 'billing', message))
   await query('UPDATE inbox SET handled_at = handled_at - 2 * 86400000')

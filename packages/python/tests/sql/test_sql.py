@@ -294,6 +294,16 @@ class Sql(unittest.TestCase):
         self.db.commit()
         self.assertEqual(self.committed(), [("a",)])
 
+    @unittest.skipUnless(DIALECT == "postgres", "tenants are schemas only there")
+    def test_schema_may_be_named_like_a_tenant(self):
+        run(self.admin, 'CREATE SCHEMA "42-tenant"')
+        self.addCleanup(run, self.admin, 'DROP SCHEMA "42-tenant" CASCADE')
+        run(self.admin, 'CREATE TABLE "42-tenant".outbox (LIKE outbox INCLUDING ALL)')
+
+        emit(self.db, "placed", id="a", table="42-tenant.outbox")
+        self.db.commit()
+        self.assertEqual(run(self.admin, 'SELECT event_id FROM "42-tenant".outbox'), [("a",)])
+
     def test_trace_context_is_added_to_headers(self):
         with trace.use_span(trace.NonRecordingSpan(trace.SpanContext(1, 2, True))):
             emit(self.db, "placed", headers={"tenant": "t1"})

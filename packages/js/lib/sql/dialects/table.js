@@ -18,7 +18,7 @@
 class Table {
   constructor(adapter, name, quote = '"') {
     this.adapter = adapter
-    this.quoted = name.replace(/\w+/g, `${quote}$&${quote}`)
+    this.quoted = name.replace(/[^.]+/g, `${quote}$&${quote}`)
     this.unqualified = name.split('.').pop()
   }
 

@@ -59,10 +59,10 @@ class Table:
     """A table on a connection. Statements use `?` placeholders."""
 
     def __init__(self, adapter: Adapter, name: str) -> None:
-        if not isinstance(name, str) or not re.fullmatch(r"([a-z_][a-z0-9_]{0,62}\.)?[a-z_][a-z0-9_]{0,39}", name):
+        if not isinstance(name, str) or not re.fullmatch(r"([a-z0-9_-]{1,63}\.)?[a-z_][a-z0-9_]{0,39}", name):
             raise ValueError(
-                "table must be [schema.]table in lowercase letters, digits and underscores, not starting with a "
-                f"digit, with at most 63 and 40 characters, but is {describe(name)}."
+                "table must be [schema.]table in lowercase letters, digits and underscores, with at most 63 and 40 "
+                f"characters, but is {describe(name)}. Only the schema may have hyphens, or start with a digit."
             )
 
         self._adapter = adapter
