@@ -228,6 +228,28 @@ async fn qualified_and_unqualified_names_share_a_registry() {
 }
 
 #[store_test(sql, every_store)]
+async fn outbox_with_a_renamed_column_is_an_error() {
+    let fixture = Fixture::new().await.with_sink("hook", "");
+    fixture.write(1).await;
+    let rename = "ALTER TABLE orders_outbox RENAME COLUMN digest TO renamed";
+    fixture.execute(rename).await;
+
+    let check = fixture.try_run("check").await;
+    assert_eq!(check.code, Some(1), "{check:#?}");
+    check.line("it was an outbox, but now lacks digest");
+}
+
+#[store_test(postgres)]
+async fn qualified_table_may_have_the_schema_of_a_tenant() {
+    let fixture = Fixture::empty().await.with_default_table();
+    fixture.execute("CREATE SCHEMA \"tenant-42\"").await;
+
+    fixture.run("init tenant-42.outbox").await;
+    let insert = insert_into("\"tenant-42\".outbox", "a");
+    fixture.execute(&insert).await;
+}
+
+#[store_test(sql, every_store)]
 async fn foreign_table_is_never_modified() {
     let mut fixture = Fixture::empty()
         .await

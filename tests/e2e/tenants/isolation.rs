@@ -96,6 +96,7 @@ async fn tenant_with_an_altered_table_is_named() {
 
     let _sidecar = home.start().ready().await;
     wait_problem(&home, "a", "payload").await;
+    tenant.try_run("status").await.line("lacks payload");
 }
 
 #[store_test(mongodb)]

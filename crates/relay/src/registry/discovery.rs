@@ -30,6 +30,11 @@ pub enum Exclusion {
     #[error("{}", SampledContents::describe_foreign(.missing))]
     Foreign { missing: String },
     #[error(
+        "it was an outbox, but now lacks {missing}; undo that change, or give it a name that does \
+         not end in outbox"
+    )]
+    Altered { missing: String },
+    #[error(
         "it is relayed by the service that writes it{}; if that service is retired, run `{}`",
         except(.kept_by),
         CliCommand::new("init --clear-embedded").arg(.outbox)
@@ -94,7 +99,13 @@ impl Exclusion {
 
         match contents {
             SampledContents::Empty if !is_known => Some(Self::Empty),
-            SampledContents::Foreign(missing) if !is_initialized => Some(Self::Foreign { missing }),
+            SampledContents::Foreign(missing) if !is_initialized => {
+                if registry.manifest(outbox).is_some() {
+                    Some(Self::Altered { missing })
+                } else {
+                    Some(Self::Foreign { missing })
+                }
+            }
             SampledContents::Incomplete(problem) => Some(Self::Incomplete {
                 outbox: outbox.to_owned(),
                 problem,
@@ -118,7 +129,10 @@ impl Exclusion {
             Self::Incomplete { has_manifest, .. } => *has_manifest,
             reason => matches!(
                 reason,
-                Self::NewerFormat { .. } | Self::Unreadable { .. } | Self::Undiscoverable { .. }
+                Self::Altered { .. }
+                    | Self::NewerFormat { .. }
+                    | Self::Unreadable { .. }
+                    | Self::Undiscoverable { .. }
             ),
         }
     }

@@ -222,10 +222,8 @@ impl Discovery {
                 Some(Exclusion::Unreadable { cause }) => {
                     found.failures.push(AttachFailure::new(&component, cause));
                 }
-                // It was an outbox. Among many tenants, a line in the log would go unnoticed.
-                Some(reason @ Exclusion::Foreign { .. })
-                    if database.tenancy().is_some() && snapshot.manifest(&name).is_some() =>
-                {
+                // `prepare` would modify it, although it may now belong to someone else.
+                Some(reason @ Exclusion::Altered { .. }) => {
                     found.failures.push(AttachFailure::new(&component, reason));
                 }
                 // It is an outbox, but is incomplete or has a newer format. Pass it on, so that
