@@ -29,7 +29,8 @@ use crate::connection::{
 const ACTIVE_POLL_DELAY: Duration = Duration::from_millis(100);
 const ACTIVE_PERIOD: Duration = Duration::from_secs(30);
 
-/// How often to read all sequences.
+/// How often to read all sequences. That happens twice as often while any is active, because a
+/// tenant takes longer to wake beside busy ones.
 const FULL_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How often to look for new outboxes, which scans the catalog.
@@ -100,7 +101,12 @@ impl Sequence {
 impl HintFeed for SequenceFeed {
     async fn next(&mut self) -> Result<BTreeSet<Hint>> {
         sleep(ACTIVE_POLL_DELAY).await;
-        if self.polled_at.elapsed() < FULL_POLL_INTERVAL {
+        let full_interval = if self.sequences.values().any(Sequence::is_active) {
+            FULL_POLL_INTERVAL / 2
+        } else {
+            FULL_POLL_INTERVAL
+        };
+        if self.polled_at.elapsed() < full_interval {
             return self.poll(Sequence::is_active).await;
         }
 
