@@ -88,6 +88,12 @@ pub trait Store: Backlog + InheritedRows + Inspector + Schema {
     /// Returns `true` if the outbox exists and has a row in any state.
     async fn has_rows(&self) -> Result<bool>;
 
+    /// Returns `true` if the outbox has rows, but so few that a tool copies them with one insert.
+    /// Always `false` where no tool copies rows without their schema.
+    async fn fits_one_insert(&self) -> Result<bool> {
+        Ok(false)
+    }
+
     /// Returns the rows in `lanes` that have no `deliveries` and are due, in any order. `until`
     /// additionally caps their `pending` time.
     ///

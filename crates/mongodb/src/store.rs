@@ -39,6 +39,10 @@ use super::{
 /// The most rows that one page of a scan for keys returns.
 const KEY_PAGE_SIZE: i64 = 100;
 
+/// A copy tool inserts at least this many rows at once: a cursor's first batch has 101, and one of
+/// `mongorestore` has 1,000.
+const MIN_COPY_BATCH: u64 = 100;
+
 #[async_trait]
 impl Store for MongoStore {
     fn qualified_name(&self) -> String {
@@ -57,6 +61,13 @@ impl Store for MongoStore {
         let collection = &self.rows();
         let query = collection.find_one(doc! {}).projection(doc! { "_id": 1 });
         Ok(timed(collection, "reading a row", query).await?.is_some())
+    }
+
+    async fn fits_one_insert(&self) -> Result<bool> {
+        let collection = &self.rows();
+        let query = collection.count_documents(doc! {}).limit(MIN_COPY_BATCH);
+        let count = timed(collection, "counting rows", query).await?;
+        Ok((1..MIN_COPY_BATCH).contains(&count))
     }
 
     /// `$$NOW` is fixed for the life of the cursor, so rows that become due while it is read are

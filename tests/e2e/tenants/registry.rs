@@ -181,6 +181,67 @@ async fn rows_that_are_copied_after_their_manifest_are_not_sent() {
     assert_eq!(home.received("hook").len(), 3);
 }
 
+/// A template that no relay serves has only unfinished rows, as a new tenant has.
+#[store_test(mongodb)]
+async fn unfinished_rows_that_are_copied_just_before_their_manifest_are_not_sent() {
+    let home = home().await;
+    let template = home.tenant("template").init().await;
+    template.write(2).await;
+    let (from, to) = (home.tenant_name("template"), home.tenant_name("copy"));
+    let only_copy = home.clone().with("TENANTS", &to);
+    let sidecar = only_copy.start().ready().await;
+    wait_tenants(&sidecar, 0, 0).await;
+
+    copy_collection(home.mongo().client(), OUTBOX, &from, &to).await;
+    wait_tenants(&sidecar, 0, 1).await;
+    copy_collection(home.mongo().client(), "outbox_sinks", &from, &to).await;
+
+    wait_problem(&only_copy, "copy", "init --restored").await;
+    assert_eq!(home.tenant("copy").unpublished().await, 2);
+    assert!(home.received("hook").is_empty());
+}
+
+/// `mongorestore` and `pg_restore` create each table first, and its indexes last.
+#[store_test(mongodb, postgres)]
+async fn unfinished_rows_wait_while_their_table_lacks_its_indexes() {
+    let home = home().await;
+    let tenant = home.create_tenant("a").await.init().await;
+    let ids = tenant.qualify(&tenant.write(2).await);
+    if let Store::Mongo(database) = &tenant.store {
+        let collection = |name| database.collection::<Document>(name);
+        collection("outbox_sinks").drop().await.unwrap();
+        collection(OUTBOX).drop_indexes().await.unwrap();
+    } else {
+        tenant.execute("DELETE FROM outbox_meta").await;
+        tenant.execute("DROP INDEX orders_outbox_by_event").await;
+    }
+
+    let sidecar = home.start().ready().await;
+    sidecar.wait_for_log("wait for the end of a restore").await;
+    assert!(home.received("hook").is_empty());
+
+    tenant.run("init").await;
+    home.wait_received("hook", &ids).await;
+}
+
+/// A bulk load can stall for longer than it takes the relay to look.
+#[store_test(mongodb)]
+async fn large_copy_without_indexes_is_not_taken_as_finished() {
+    let home = home().await;
+    let original = home.create_tenant("a").await;
+    let sidecar = home.start().ready().await;
+    assert_delivers(&original, 100).await;
+    sidecar.stop().await;
+    copy(&home, "a", "new").await;
+
+    let sidecar = home.start().ready().await;
+    sidecar.wait_for_log("wait for the end of a restore").await;
+
+    let new = home.tenant("new");
+    new.run("init --copied-at now").await;
+    assert_delivers(&new, 1).await;
+}
+
 #[store_test(mongodb, postgres)]
 async fn copy_keeps_the_names_of_the_home() {
     let home = home().await;

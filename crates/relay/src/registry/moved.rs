@@ -238,7 +238,7 @@ impl Registry {
     }
 
     /// Returns `true` if the table of `outbox` holds the rows of an outbox.
-    pub(crate) async fn is_filled(&self, outbox: &MovedOutbox) -> Result<bool> {
+    async fn is_filled(&self, outbox: &MovedOutbox) -> Result<bool> {
         let contents = self
             .database
             .sample_contents(outbox.store.outbox(), KnownSchema::Unknown);

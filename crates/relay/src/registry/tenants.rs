@@ -279,7 +279,7 @@ impl Registry {
     /// Like [`check_unserved`](Self::check_unserved), but reads nothing if no such relay can have
     /// started, because the tenant has a home or has never had a relay.
     pub(crate) async fn check_handed_over(&self, snapshot: &RegistrySnapshot) -> Result<()> {
-        if snapshot.has_joined_home() || snapshot.outboxes.is_empty() {
+        if snapshot.has_joined_home() || !snapshot.has_outboxes() {
             return Ok(());
         }
         self.check_unserved().await

@@ -10,7 +10,7 @@ use toa_outbox_core::{
     store::{DatabaseRef, RelayRole},
     util::clock::ticker,
 };
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use super::{Tenants, restore, roster::Signals, survey::Survey, sweep};
 use crate::{
@@ -28,6 +28,9 @@ const LINGER_INTERVALS: u32 = 6;
 
 /// The least number of poll intervals that it stays awake, so that each of its tasks gets a turn.
 const MIN_INTERVALS: u32 = 2;
+
+/// The longest that a new tenant waits for the remainder of a copy.
+const MAX_QUIET_PERIOD: Duration = Duration::from_millis(2500);
 
 pub(super) async fn run(tenants: Arc<Tenants>, tenant: Tenant, signals: Arc<Signals>) {
     tracing::debug!(%tenant, "tenant is awake");
@@ -100,15 +103,19 @@ impl Awake<'_> {
             }
             result => result?,
         };
+
+        // The rows of a copy may arrive just before the records that show it to be one.
+        let quiet_period = MAX_QUIET_PERIOD.min(home.settings.interval / 2);
+        if !cache.snapshot().has_outboxes() {
+            sleep(quiet_period).await;
+            cache.refresh().await?;
+        }
         registry.check_unserved().await?;
 
         let snapshot = cache.snapshot();
         snapshot.check_adoption()?;
         if !snapshot.has_joined_home() {
-            let is_quiet = self
-                .tenants
-                .roster
-                .is_quiet(self.tenant, home.settings.interval / 2);
+            let is_quiet = self.tenants.roster.is_quiet(self.tenant, quiet_period);
             restore::check_finished(&registry, &snapshot, is_quiet).await?;
         }
         if snapshot.has_moved() {
