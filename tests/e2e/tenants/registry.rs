@@ -184,7 +184,7 @@ async fn rows_that_are_copied_after_their_manifest_are_not_sent() {
 /// A template that no relay serves has only unfinished rows, as a new tenant has.
 #[store_test(mongodb)]
 async fn unfinished_rows_that_are_copied_just_before_their_manifest_are_not_sent() {
-    let home = home().await;
+    let home = home().await.with_default_timers();
     let template = home.tenant("template").init().await;
     template.write(2).await;
     let (from, to) = (home.tenant_name("template"), home.tenant_name("copy"));
