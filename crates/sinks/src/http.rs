@@ -226,6 +226,14 @@ impl Http {
     /// Sends `batch` as one request, and classifies the response. Reloads the credential files
     /// after a failure that they may have caused.
     async fn post(&self, batch: &[Message]) -> Result<Vec<Outcome>, BatchError> {
+        if let [message] = batch
+            && !self.format.is_batched
+            && !self.format.is_cloud_events
+            && let Err(problem) = headers::check_count(message)
+        {
+            return Ok(vec![Outcome::unsendable(problem)]);
+        }
+
         let credentials = self.credentials.current();
         let request = || {
             self.request(batch, &credentials)

@@ -23,6 +23,7 @@ mod concurrency;
 mod consumers;
 mod events;
 mod flows;
+mod load;
 mod outage;
 mod partition;
 mod partitions;
@@ -75,7 +76,9 @@ use partitions::Partitions;
 
 pub(crate) use acquire::Blocked;
 pub(crate) use breaker::MIN_BACKOFF;
-pub(crate) use partition::{Group, Load};
+pub(crate) use flows::FlowId;
+pub(crate) use load::Load;
+pub(crate) use partition::Group;
 pub(crate) use send::{BatchResult, BatchSlot, LEASE_EXPIRED};
 pub(crate) use unroutable::Unrouted;
 
@@ -156,7 +159,7 @@ impl Driver {
 
         let state = State {
             partitions: Partitions::new(name, &sink.format(), limits, timeout, settings.interval),
-            calls: Calls::new(),
+            calls: Calls::default(),
             openings: 0,
             last_outage: LastOutage::default(),
             consumers: Consumers::default(),
@@ -339,9 +342,13 @@ impl Driver {
             // The backoff of an event ends early if another event recovers.
             Some(until) => self.interval.min(until - now),
         };
-        // Rows with the same delay share an update. Round down, so that they can be the probe.
-        let steps = delay.div_duration_f64(MIN_BACKOFF) as u32;
-        Some(MIN_BACKOFF * steps.max(1))
+        Some(round_delay(delay))
+    }
+
+    /// Returns the delay for a message that a slow queue has no room for. It ends well before the
+    /// queue, whose messages `wait` for so long, has run empty.
+    pub(super) fn shedding_delay(&self, wait: Duration) -> Duration {
+        round_delay(wait.min(self.interval) / 2)
     }
 
     /// Returns why `message` has to wait, if the cause is a failure.
@@ -496,4 +503,10 @@ impl Driver {
     pub(crate) fn retry_requests(&self) -> watch::Receiver<Option<Date>> {
         self.retry_request.subscribe()
     }
+}
+
+/// Rows with the same delay share an update. Rounds down, so that they can be the next probe.
+fn round_delay(delay: Duration) -> Duration {
+    let steps = delay.div_duration_f64(MIN_BACKOFF) as u32;
+    MIN_BACKOFF * steps.max(1)
 }

@@ -128,6 +128,11 @@ impl InFlightLimit {
         }
     }
 
+    /// Returns the part of the capacity that [backlog](PermitKind::Backlog) permits may use.
+    pub(crate) fn backlog_capacity(&self) -> Usage {
+        lock(&self.shared.state).backlog_capacity()
+    }
+
     /// Locks the limit. No permit of the sink may be resized or dropped meanwhile.
     pub(crate) fn lock(&self, kind: PermitKind) -> Admission<'_> {
         Admission {
@@ -188,6 +193,13 @@ impl InFlightLimit {
 }
 
 impl State {
+    fn backlog_capacity(&self) -> Usage {
+        Usage {
+            rows: (self.capacity.rows * 3 / 4).max(1),
+            bytes: self.capacity.bytes / 4 * 3,
+        }
+    }
+
     fn admits(&self, kind: PermitKind) -> bool {
         let Self {
             capacity,
@@ -196,8 +208,10 @@ impl State {
             ..
         } = self;
 
-        let backlog_rows = (capacity.rows * 3 / 4).max(1);
-        let backlog_bytes = capacity.bytes / 4 * 3;
+        let Usage {
+            rows: backlog_rows,
+            bytes: backlog_bytes,
+        } = self.backlog_capacity();
         let is_fresh = kind != PermitKind::Backlog;
         let has_bytes = if is_fresh {
             // The backlog's excess must not use up the reserve.

@@ -7,8 +7,10 @@
 //! the sink's routes. They wait in queues until the driver, which enforces the sink's limits, lets
 //! them be sent.
 
+mod batch;
 mod handle;
 mod job;
+mod queue;
 mod queues;
 #[cfg(test)]
 mod tests;
@@ -203,7 +205,7 @@ impl Worker {
         let mut aborts = self.driver.aborts();
         let mut monitor = pin!(self.driver.monitor());
         let mut stopped = pin!(stop.cancelled());
-        let mut queues = Queues::new(&self.driver);
+        let mut queues = Queues::new(&self.driver, self.limit.backlog_capacity().into());
         let mut sending = FuturesUnordered::new();
 
         loop {

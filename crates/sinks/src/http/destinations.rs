@@ -20,8 +20,7 @@ use toa_outbox_core::{
 
 use super::templates::Templates;
 
-/// The destination prefix of a URL that is not isolated. Two hex digits of its digest follow, which
-/// spreads the URLs over at most 256 flows, as in stochastic fair queueing.
+/// The destination prefix of a URL that is not isolated. Its name follows, which makes it a flow.
 const SHARED: &str = "shared-";
 
 /// A URL may never get another message, so all are forgotten when there are this many.
@@ -71,7 +70,7 @@ impl Destinations {
         Template::from_fn(move |message| {
             Ok(match this.name(message) {
                 Some(name) if lock(&this.isolated).names.contains_key(&name) => name,
-                Some(name) => format!("{SHARED}{}", &name[name.len() - 2..]),
+                Some(name) => format!("{SHARED}{name}"),
                 None => SHARED.into(),
             })
         })

@@ -15,6 +15,9 @@ use crate::common::metadata;
 /// The most headers that the sink generates for one request.
 const GENERATED_HEADERS: usize = 13;
 
+/// The most headers of an event that one request carries. Many servers refuse more than 100 in all.
+const MAX_EVENT_HEADERS: usize = 100;
+
 /// Headers that control the connection or the framing, or that would make the response unreadable.
 const TRANSPORT_HEADERS: [&str; 9] = [
     "accept-encoding",
@@ -85,6 +88,21 @@ pub(super) fn for_request(configured: &HeaderMap) -> HeaderMap {
         headers.insert(name, value.clone());
     }
     headers
+}
+
+/// Fails if `message` has more headers to forward than a request can carry.
+pub(super) fn check_count(message: &Message) -> Result<(), String> {
+    let headers = message.headers();
+    let forwarded = headers
+        .keys()
+        .filter(|name| is_allowed_for_events(&normalize(name)));
+    if headers.len() <= MAX_EVENT_HEADERS || forwarded.count() <= MAX_EVENT_HEADERS {
+        return Ok(());
+    }
+
+    Err(format!(
+        "the event has more than {MAX_EVENT_HEADERS} headers to send; move the data to its payload"
+    ))
 }
 
 /// Adds the metadata and event headers that accompany a raw payload.

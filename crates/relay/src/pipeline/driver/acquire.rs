@@ -22,8 +22,8 @@ pub(crate) enum Blocked {
     Suspended,
     /// The breaker of the partition or of the event is open until the given time.
     Open(Instant),
-    /// The partition is at its concurrency limit, and has finished no batch since the given time.
-    Busy(Instant),
+    /// The partition or the whole sink is at its concurrency limit.
+    Busy,
     /// The rate limit is exhausted until the given time.
     RateLimited(Instant),
 }
@@ -44,9 +44,6 @@ impl Driver {
     /// Each message comes with its `Load`: the message count and bytes that it adds to the
     /// partition's share. The first message of a run carries the load of the whole run, because all
     /// of it stays in memory, even the part that is not in this batch.
-    ///
-    /// `Blocked::Busy` holds the time since which the batches ahead have made no progress, so that
-    /// the caller can stop waiting for a stalled partition.
     pub(crate) fn try_acquire<'m>(
         &self,
         name: &str,
@@ -64,7 +61,7 @@ impl Driver {
         let partition = state.partitions.entry(name);
         let mut messages = messages.peekable();
         let Some(&(first, _)) = messages.peek() else {
-            return Err(Blocked::Busy(now));
+            return Err(Blocked::Busy);
         };
 
         // Wait while the breaker of the partition, or of the first message's event, is open.
@@ -76,19 +73,19 @@ impl Driver {
         let ceiling = self.limits.concurrency;
         let capacity = partition.capacity(first, now);
         if capacity == 0 || partition.concurrency.in_flight() >= ceiling {
-            return Err(Blocked::Busy(partition.stalled_since(first)));
+            return Err(Blocked::Busy);
         }
         // Calls to a named partition and probes of a failing event are more likely to hang, so
         // together they get only half of the whole sink's limit.
         let is_isolated = name != WHOLE_SINK || partition.failing_event(first).is_some();
-        if shares_limit {
-            state.calls.check_limit(is_isolated, ceiling, now)?;
+        if shares_limit && !state.calls.admits(is_isolated, ceiling) {
+            return Err(Blocked::Busy);
         }
 
         // The size limits, and last the rate limit, because a reservation cannot be undone.
         let prefix = self.fit_batch(name, partition, messages.take(capacity));
         if prefix.len == 0 {
-            return Err(Blocked::Busy(partition.progress_at));
+            return Err(Blocked::Busy);
         }
         if let Some(window) = &mut state.rate_limit {
             window
@@ -96,7 +93,7 @@ impl Driver {
                 .map_err(Blocked::RateLimited)?;
         }
 
-        state.calls.begin(is_isolated, now);
+        state.calls.begin(is_isolated);
         Ok(BatchSlot {
             driver: self,
             partition: name.to_owned(),
@@ -161,7 +158,7 @@ impl Driver {
             let retry_at = match self.try_acquire(name, batchable) {
                 Ok(slot) => return slot,
                 Err(Blocked::Open(until) | Blocked::RateLimited(until)) => Some(until),
-                Err(Blocked::Suspended | Blocked::Busy(_)) => None,
+                Err(Blocked::Suspended | Blocked::Busy) => None,
             };
 
             tokio::select! {
@@ -200,40 +197,24 @@ impl Driver {
 }
 
 /// The calls in flight to all partitions.
+#[derive(Default)]
 pub(super) struct Calls {
     total: usize,
     /// Those to a named partition, and the probes of failing events. If they share the concurrency
     /// limit of the whole sink, they get half of it, because they are likely to hang.
     isolated: usize,
-    /// When the latest of those began.
-    isolated_at: Instant,
 }
 
 impl Calls {
-    pub(super) fn new() -> Self {
-        Self {
-            total: 0,
-            isolated: 0,
-            isolated_at: Instant::now(),
-        }
+    /// Returns `true` if the concurrency limit of the whole sink, `ceiling`, admits another call.
+    fn admits(&self, is_isolated: bool, ceiling: usize) -> bool {
+        self.total < ceiling && (!is_isolated || self.isolated < ceiling.div_ceil(2))
     }
 
-    /// Checks that the concurrency limit of the whole sink, `ceiling`, admits another call.
-    fn check_limit(&self, is_isolated: bool, ceiling: usize, now: Instant) -> Result<(), Blocked> {
-        if is_isolated && self.isolated >= ceiling.div_ceil(2) {
-            Err(Blocked::Busy(self.isolated_at))
-        } else if self.total >= ceiling {
-            Err(Blocked::Busy(now))
-        } else {
-            Ok(())
-        }
-    }
-
-    pub(super) fn begin(&mut self, is_isolated: bool, now: Instant) {
+    pub(super) fn begin(&mut self, is_isolated: bool) {
         self.total += 1;
         if is_isolated {
             self.isolated += 1;
-            self.isolated_at = now;
         }
     }
 

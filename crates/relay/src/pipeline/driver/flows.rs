@@ -22,6 +22,13 @@ const REQUESTS_PER_FREE: usize = 3;
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(crate) struct FlowId(u64);
 
+impl FlowId {
+    pub(crate) fn of(message: &Message) -> Self {
+        let name = (message.component(), message.label(), message.destination());
+        Self(hash_of(name))
+    }
+}
+
 pub(super) struct Flows {
     /// Those that have requests in flight.
     active: HashMap<FlowId, Flow>,
@@ -51,12 +58,11 @@ impl Flows {
     }
 
     pub(super) fn id(&self, message: &Message) -> FlowId {
-        if !self.is_split {
-            return FlowId::default();
+        if self.is_split {
+            FlowId::of(message)
+        } else {
+            FlowId::default()
         }
-
-        let name = (message.component(), message.label(), message.destination());
-        FlowId(hash_of(name))
     }
 
     /// Returns `true` if the flow `id` may send a request under the adaptive `limit`.

@@ -15,7 +15,7 @@
 //!
 //! See the [glossary](toa_outbox_core::glossary) for *partition* and *probe*.
 
-use std::{collections::HashMap, ops::Add, time::Duration};
+use std::{collections::HashMap, time::Duration};
 
 use toa_outbox_core::{
     model::failure::Reason,
@@ -32,6 +32,7 @@ use super::{
     concurrency::{Concurrency, Request},
     events::{EventId, Events},
     flows::{FlowId, Flows},
+    load::Load,
     suspects::{Cause, Suspects},
 };
 
@@ -59,7 +60,7 @@ pub(super) struct Partition {
     max_batch_size: usize,
     /// The messages in flight, and those that wait for them in a run.
     pub(super) load: Load,
-    /// When the last batch ended, or the partition stopped being idle.
+    /// When the last batch ended.
     pub(super) progress_at: Instant,
     /// Whether a breaker has opened for an outage, as opposed to one request to slow down.
     pub(super) is_outage: bool,
@@ -101,9 +102,9 @@ pub(super) struct Ended {
 /// The messages of a partition that wait in one queue, so that they delay no others.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum Group {
-    New(FlowId),
+    New,
     /// The new messages of the tenants that have few.
-    Light(FlowId),
+    Light,
     Postponed,
     /// These stay apart, so that a poison message does not fail new messages again.
     Retried,
@@ -111,36 +112,6 @@ pub(crate) enum Group {
     Held,
     /// The candidates for the probe of an event's breaker.
     HeldEvent(EventId),
-}
-
-/// A number of messages, and the memory that they use.
-#[derive(Clone, Copy, Default)]
-pub(crate) struct Load {
-    pub(super) messages: usize,
-    pub(super) bytes: u64,
-}
-
-impl Load {
-    pub(crate) fn of<'a>(messages: impl IntoIterator<Item = &'a Message>) -> Self {
-        messages
-            .into_iter()
-            .map(|message| Self {
-                messages: 1,
-                bytes: message.size() as u64,
-            })
-            .fold(Self::default(), Add::add)
-    }
-}
-
-impl Add for Load {
-    type Output = Self;
-
-    fn add(self, other: Self) -> Self {
-        Self {
-            messages: self.messages + other.messages,
-            bytes: self.bytes + other.bytes,
-        }
-    }
 }
 
 /// The change in the destination's health that a batch result indicates.
@@ -214,7 +185,7 @@ impl Partition {
         } else if message.is_waiting {
             Group::Postponed
         } else {
-            Group::New(self.flows.id(message))
+            Group::New
         }
     }
 
@@ -239,15 +210,6 @@ impl Partition {
             && self
                 .tripped(message)
                 .all(|breaker| breaker.admits_new_probe(now))
-    }
-
-    /// Returns since when the batches that `message` has to wait for have made no progress.
-    pub(super) fn stalled_since(&self, message: &Message) -> Instant {
-        self.tripped(message)
-            .filter_map(Breaker::outage)
-            .map(|outage| outage.probe_at)
-            .max()
-            .unwrap_or(self.progress_at)
     }
 
     /// Returns the most messages that a batch starting with `first` may have now, provided that its
@@ -285,10 +247,6 @@ impl Partition {
         load: Load,
         now: Instant,
     ) -> Ticket {
-        // An idle partition is not stalled, so measure its progress from now.
-        if self.concurrency.in_flight() == 0 {
-            self.progress_at = now;
-        }
         self.load = self.load + load;
 
         // An open breaker normally admits one probe at a time. If the probe is a message that has
@@ -322,8 +280,7 @@ impl Partition {
     pub(super) fn end(&mut self, ticket: &Ticket, messages: usize, now: Instant) -> Ended {
         self.progress_at = now;
         self.concurrency.end();
-        self.load.messages -= ticket.load.messages;
-        self.load.bytes -= ticket.load.bytes;
+        self.load = self.load - ticket.load;
 
         // The batch is current unless one of its breakers has opened since it began. If it is
         // current although a breaker is not closed, it was that breaker's probe.

@@ -355,3 +355,61 @@ async fn backlog_of_a_slow_event_delays_no_other() {
     // The slow event still gets nearly all of the concurrency.
     outbox.wait_delivered(1000, secs(115)).await;
 }
+
+const EXPORTS: usize = 6000;
+
+/// Starts a sink whose first rows are of the event "export", and take `latency` at each time.
+fn with_exports(setup: Setup, latency: fn(Duration) -> Duration) -> Arc<Simulation> {
+    let setup = setup.event(|row| if row < EXPORTS { "export" } else { "placed" });
+    let outbox = setup.start(move |call| {
+        if call.rows.iter().any(|&row| row < EXPORTS) {
+            (latency(call.at), accept(call).1)
+        } else {
+            accept(call)
+        }
+    });
+    outbox.seed(EXPORTS);
+    outbox
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_event_leaves_permits_to_polled_rows_of_others() {
+    let by_event = |row| if row < EXPORTS { "export" } else { "placed" };
+    for (setup, max_wait) in [
+        (single(), secs(2)),
+        // These have to wait for a call that is in flight.
+        (Setup::new(1, 1), secs(3)),
+        (Setup::new(10, 2), secs(3)),
+        (Setup::new(10, 2).partition(by_event), secs(2)),
+    ] {
+        let outbox = with_exports(setup, |_| secs(1));
+        sleep(secs(3)).await;
+        for _ in 0..100 {
+            outbox.seed(1);
+            sleep(ms(300)).await;
+        }
+        sleep(max_wait).await;
+
+        let latency = max_latency(&outbox, |row| row >= EXPORTS);
+        assert!(latency < max_wait, "{latency:?}");
+        assert_eq!(outbox.count(|row| row.updates > 1), 0);
+        assert_eq!(outbox.attempts(), 0);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_event_keeps_its_pace_and_follows_a_recovery() {
+    let latency = |at| if at < secs(60) { secs(1) } else { LATENCY };
+    let outbox = with_exports(single(), latency);
+
+    sleep(secs(60)).await;
+    assert!(outbox.delivered() > 55 * 32, "{}", outbox.delivered());
+    outbox.wait_delivered(EXPORTS, secs(10)).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn backlog_of_a_fast_event_is_not_postponed() {
+    let outbox = with_exports(single(), |_| ms(20));
+    outbox.wait_delivered(EXPORTS, secs(10)).await;
+    assert_eq!(outbox.count(|row| row.updates > 0), 0);
+}
