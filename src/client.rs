@@ -5,6 +5,9 @@
 mod backlog;
 pub(crate) mod builder;
 pub(crate) mod dedup;
+pub(crate) mod endpoint;
+#[cfg(feature = "mongodb")]
+pub(crate) mod endpoints;
 pub(crate) mod event;
 pub(crate) mod health;
 #[cfg(feature = "mongodb")]

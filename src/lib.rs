@@ -154,16 +154,18 @@ pub use sqlx;
 pub use uuid;
 
 #[cfg(feature = "sql")]
-pub use client::sql::{SqlDatabase, SqlInbox, SqlOutbox};
+pub use client::sql::{SqlDatabase, SqlEndpoints, SqlInbox, SqlOutbox};
 pub use client::{
     builder::Builder,
     dedup::{InboxMessage, LambdaRecord, ToaMessage, WebhookId},
+    endpoint::Endpoint,
     event::{Cancellation, Event},
     health::HealthReport,
     subscription::{Subscription, SubscriptionEvent},
 };
 #[cfg(feature = "mongodb")]
 pub use client::{
+    endpoints::Endpoints,
     inbox::Inbox,
     init::init,
     outbox::{Outbox, StagedRow, Transaction},

@@ -15,6 +15,7 @@ mod console;
 mod debezium;
 mod destination;
 mod drain;
+mod endpoints;
 mod file;
 mod idle;
 mod instructions;
@@ -186,6 +187,10 @@ const BENCHES: &[Bench] = &[
         Box::pin(actions::run::<Postgres>(size))
     }),
     full("many", |size| Box::pin(components::run(size))),
+    full("endpoints", |size| Box::pin(endpoints::on_mongo(size))),
+    full("pg-endpoints", |size| {
+        Box::pin(endpoints::on_postgres(size))
+    }),
     full("tenants", |size| Box::pin(tenants::run::<Mongo>(size))),
     full("pg-tenants", |size| {
         Box::pin(tenants::run::<Postgres>(size))

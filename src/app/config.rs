@@ -10,6 +10,7 @@
 mod component;
 mod connection;
 mod default_sink;
+mod endpoints;
 mod expressions;
 mod file;
 mod process;
@@ -109,6 +110,7 @@ impl Config {
             database: OnceCell::new(),
         };
         config.prepare_for_tenants()?;
+        config.declare_endpoint_outboxes();
         Ok(config)
     }
 

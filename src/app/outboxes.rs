@@ -9,6 +9,7 @@ use std::{collections::BTreeMap, mem, slice, sync::Arc};
 
 use toa_outbox_core::{
     error::{Error, Result},
+    model::endpoint::is_fanout,
     routing::{component::Component, outbox_name::OutboxNames, selector::Selector},
     store::{DatabaseRef, open_store},
 };
@@ -429,7 +430,9 @@ fn configured_sinks(
     sinks
         .into_iter()
         .map(|(name, selector)| {
-            let patterns = selector.full_names(outboxes.iter().map(|outbox| &outbox.component));
+            let mut patterns = selector.full_names(outboxes.iter().map(|outbox| &outbox.component));
+            // That is no pattern of the user's, and its outbox may not exist before the first event.
+            patterns.retain(|pattern| !is_fanout(pattern));
             ConfiguredSink {
                 is_registered: registered.contains(&*name),
                 paused: registry.paused.get(&name).cloned(),

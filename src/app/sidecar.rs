@@ -37,6 +37,7 @@ use toa_outbox_relay::{
     },
     tenants,
 };
+use toa_outbox_sinks::config::Databases;
 use tokio::time::{sleep, timeout};
 
 use crate::app::{
@@ -120,6 +121,14 @@ impl Sidecar {
         settings.validate("settings")?;
         config.check_route_limit()?;
         check_patterns(database, &config).await?;
+
+        let databases = Databases {
+            home: database.clone(),
+            has_tenants: config.process.tenants.is_some(),
+        };
+        for sink in &config.sinks {
+            sink.target.bind(&databases);
+        }
 
         // Exclude other relays if the database supports only one, and read the registry.
         // `outlast_outage` retries a step while the database is down. Meanwhile, `report` shows the

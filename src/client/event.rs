@@ -11,7 +11,11 @@ use toa_outbox_core::{
         payload::check_content_type,
         row::{RowId, now_millis},
     },
-    routing::{component::Component, redact::Redact},
+    routing::{
+        component::Component,
+        redact::Redact,
+        tenant::{TENANT_HEADER, Tenant},
+    },
     telemetry::trace,
 };
 
@@ -33,7 +37,7 @@ const MAX_ID_LEN: usize = 255;
 /// struct Order { country: String }
 ///
 /// let order = Order { country: "de".into() };
-/// let placed = Event::named("placed", &order).key(7).header("tenant", "t1");
+/// let placed = Event::named("placed", &order).key(7).tenant("acme");
 /// let created = Event::created(&order);
 /// ```
 #[derive(Clone, Debug)]
@@ -192,7 +196,20 @@ impl Event {
         self
     }
 
-    /// Sets a header, such as a tenant or `traceparent`, on every message of this event.
+    /// Names the customer whose event this is, in the header `toa-tenant`. A sink with `endpoints`
+    /// sends it only to that customer's.
+    ///
+    /// The name must have 1 to 63 bytes, without `/`, `*`, `,` or quotes. A sidecar that knows the
+    /// tenant of the whole database uses that instead.
+    pub fn tenant(mut self, tenant: impl ToString) -> Self {
+        let tenant = tenant.to_string();
+        if !Tenant::is_valid(&tenant) {
+            self.content = Err(format!("invalid tenant: expected {}", Tenant::EXPECTED));
+        }
+        self.header(TENANT_HEADER, tenant)
+    }
+
+    /// Sets a header, such as `traceparent`, on every message of this event.
     ///
     /// Replaces any header with the same name. Null is omitted, and values other than strings,
     /// numbers and booleans are sent as JSON.

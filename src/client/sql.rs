@@ -4,6 +4,7 @@
 //!
 //! See the [glossary](toa_outbox_core::glossary) for *registry*.
 
+mod endpoints;
 mod inbox;
 
 use std::{fmt, marker::PhantomData, sync::Arc};
@@ -31,6 +32,7 @@ use super::{
     value::Value,
 };
 
+pub use endpoints::SqlEndpoints;
 pub use inbox::SqlInbox;
 
 /// A sqlx driver that can hold an outbox: `Postgres`, `MySql` or `Sqlite`. This trait is sealed.

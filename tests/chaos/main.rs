@@ -1,6 +1,7 @@
 //! Tests that inject faults into whole deployments, mostly at random, and check the result with an
 //! oracle. See `docs/internals/testing.md`.
 
+mod endpoints;
 mod key_order;
 mod leases;
 mod lifecycle;

@@ -32,6 +32,7 @@ async fn migration_is_printed_alone() {
     let fixture = Fixture::new().await;
     let database = fixture.sql().unwrap();
     let options = DdlOptions {
+        endpoints: &[],
         migrations: &[FUTURE_MIGRATION],
         ordered: true,
         key_index: false,

@@ -8,6 +8,7 @@ mod chart;
 mod consistency;
 mod dead_letters;
 mod demo;
+mod endpoints;
 mod errors;
 mod find;
 mod http;

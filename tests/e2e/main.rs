@@ -12,6 +12,7 @@ mod clients;
 mod common;
 mod console;
 mod delivery;
+mod endpoints;
 mod health;
 mod inspect;
 mod ordering;

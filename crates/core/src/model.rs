@@ -2,6 +2,7 @@
 
 pub mod backlog_limit;
 pub mod canonical;
+pub mod endpoint;
 pub mod entity_fields;
 pub mod event;
 pub mod extended_json;

@@ -6,6 +6,7 @@ pub mod cel;
 pub mod cloud_event;
 pub mod component;
 pub mod encoding;
+mod endpoint;
 pub mod envelope;
 pub(crate) mod filter;
 pub mod format;

@@ -199,6 +199,10 @@ pub struct Limits {
     /// their content. Defaults to `false`. Such a sink must set [`SinkOptions::mandatory`], and
     /// each message that this keeps is retried on its own, which counts an attempt.
     pub routes_by_content: bool,
+    /// The most concurrent calls to all partitions, if each belongs to another customer. There may
+    /// then be thousands, and failing ones are normal.
+    #[doc(hidden)]
+    pub total_concurrency: Option<usize>,
 }
 
 impl Default for Limits {
@@ -212,6 +216,7 @@ impl Default for Limits {
             keeps_order: false,
             reports_unroutable: true,
             routes_by_content: false,
+            total_concurrency: None,
         }
     }
 }

@@ -10,6 +10,7 @@ pub mod copy_trigger;
 pub mod database;
 pub(crate) mod delivery_time;
 pub mod documents;
+pub mod endpoints;
 pub mod evidence;
 pub mod feed;
 pub mod fetched;

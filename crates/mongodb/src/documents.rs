@@ -40,6 +40,8 @@ use crate::error::MongoErrorExt;
 
 const GROUPS_COLLECTION: &str = "outbox_members";
 
+const STANDINGS_COLLECTION: &str = "outbox_endpoints";
+
 /// Has one document per instance, sink and minute:
 /// `{ _id: { instance, sink, minute }, at, delivered, failed, lagMillis }`.
 const STATS_COLLECTION: &str = "outbox_stats";
@@ -53,7 +55,12 @@ impl MongoDatabase {
                 majority_collection(&self.database(), AUDIT_COLLECTION),
                 id.into(),
             ),
+            Key::Standing(id) => (self.standings(), id.into()),
         }
+    }
+
+    fn standings(&self) -> Collection<Document> {
+        majority_collection(&self.database(), STANDINGS_COLLECTION)
     }
 
     fn stats_collection(&self) -> Collection<Document> {
@@ -159,6 +166,11 @@ impl Documents for MongoDatabase {
                 let query = query.sort(doc! { "_id": -1 }).limit(limit);
                 let entries = fetch_all(&log, operation, query).await?;
                 Ok((entries, self.read_time(operation, None).await?))
+            }
+            Query::Standings(ids) => {
+                let standings = self.standings();
+                let query = standings.find(doc! { "_id": { "$in": ids } });
+                Ok((fetch_all(&standings, operation, query).await?, 0))
             }
             Query::Stats(since) => {
                 let minutes = self.stats_collection();

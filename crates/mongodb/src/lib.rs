@@ -15,6 +15,7 @@ mod collection;
 pub mod connection;
 mod database;
 mod documents;
+mod endpoints;
 pub mod error;
 mod expr;
 mod feed;

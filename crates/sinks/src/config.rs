@@ -14,6 +14,7 @@ use toa_outbox_core::{
         findings::{Finding, NodeStatus},
         options::OrderSupport,
     },
+    store::DatabaseRef,
 };
 
 /// The keys of a `[[sink]]` table that belong to one kind.
@@ -71,6 +72,14 @@ pub trait Target: Send + Sync {
         true
     }
 
+    /// Returns what else a sink consists of, if it sends to endpoints.
+    fn endpoints(&self) -> Option<EndpointParts> {
+        None
+    }
+
+    /// Gives the started sink the relay's databases, before its first message.
+    fn bind(&self, _: &Databases) {}
+
     /// Validates the credential and certificate files, without connecting.
     fn validate(&self) -> Result<()> {
         Ok(())
@@ -93,6 +102,20 @@ pub trait Target: Send + Sync {
     async fn check(&self, _: &Check<'_>) -> Result<Vec<Finding>> {
         Ok(Vec::new())
     }
+}
+
+pub struct EndpointParts {
+    /// The collection or table of the endpoints.
+    pub table: String,
+    /// The sink that gets the events, and writes the rows which the sink itself gets.
+    pub fan_out: Arc<dyn Target>,
+}
+
+#[derive(Clone)]
+pub struct Databases {
+    pub home: DatabaseRef,
+    /// Whether the tenant of a message has a database of its own.
+    pub has_tenants: bool,
 }
 
 /// The input of [`Target::check`].

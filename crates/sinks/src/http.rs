@@ -6,19 +6,14 @@ pub(super) mod builder;
 mod config;
 mod credentials;
 mod destinations;
+#[cfg(feature = "config")]
+mod endpoints;
 mod headers;
 mod response;
 mod signature;
 mod templates;
 
-use std::{
-    borrow::Cow,
-    error::Error as StdError,
-    fmt, io,
-    iter::successors,
-    sync::Arc,
-    time::{SystemTime, UNIX_EPOCH},
-};
+use std::{borrow::Cow, error::Error as StdError, fmt, io, iter::successors, sync::Arc};
 
 use reqwest::{
     Method, Request, StatusCode, Url,
@@ -37,7 +32,7 @@ use self::{
     credentials::{CredentialStore, Credentials},
     destinations::Destinations,
     response::Response,
-    signature::{batch_id, sign, webhook_id},
+    signature::{batch_id, sign_request, webhook_id},
     templates::Templates,
 };
 
@@ -201,14 +196,7 @@ impl Http {
         // The client would omit this header for an empty body, which some servers refuse.
         headers.insert(CONTENT_LENGTH, body.len().into());
 
-        // These headers follow the Standard Webhooks specification.
-        let timestamp = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs();
-        if !credentials.keys.is_empty() {
-            let signature = sign(&credentials.keys, &id, timestamp, &body);
-            headers.insert("webhook-signature", signature.try_into()?);
-        }
-        headers.insert("webhook-id", id.try_into()?);
-        headers.insert("webhook-timestamp", timestamp.into());
+        sign_request(&mut headers, &credentials.keys, &id, &body)?;
 
         // Tell the receiver whether an operator has replayed any of the messages.
         let replay = batch.iter().find(|message| message.is_replay());
@@ -248,7 +236,7 @@ impl Http {
         // have closed an idle connection just as the request was sent, so try once more. The other
         // idle connections are probably stale too, so bypass the pool.
         if let Err(error) = &result
-            && let BatchError::Failed(_) = self.transport_error(error)
+            && let BatchError::Failed(_) = transport_error(&self.address(), error)
         {
             result = credentials.unpooled.execute(request()?).await;
         }
@@ -258,7 +246,7 @@ impl Http {
             Err(error) => {
                 // The cause may be a certificate that has been renewed on disk.
                 self.credentials.reload_async().await;
-                return Err(self.transport_error(&error));
+                return Err(transport_error(&self.address(), &error));
             }
         };
 
@@ -289,34 +277,6 @@ impl Http {
             response.classify_for_url(batch, &excerpt)
         } else {
             response.classify(batch, &excerpt)
-        }
-    }
-
-    /// Describes a request that got no response.
-    fn transport_error(&self, error: &reqwest::Error) -> BatchError {
-        let address = self.address();
-        // With TLS 1.3, a rejected client certificate is reported only after the handshake.
-        if let Some(cause) = causes(error).find(|cause| cause.is::<rustls::Error>()) {
-            let hint = old_certificate_remedy(&cause).unwrap_or(
-                "check the server's certificate and the `ca`, `cert` and `key` settings",
-            );
-            return BatchError::unavailable(format!(
-                "cannot connect to {address}: {cause}; {hint}"
-            ));
-        }
-
-        // `error` itself contains the URL, and its first cause only names the phase.
-        let mut details: Vec<_> = causes(error).map(ToString::to_string).collect();
-        if details.len() > 1 {
-            details.remove(0);
-        }
-        details.dedup();
-        let details = details.join(": ");
-
-        if error.is_connect() {
-            BatchError::unavailable(format!("cannot connect to {address}: {details}"))
-        } else {
-            BatchError::failed(format!("no response from {address}: {details}"))
         }
     }
 }
@@ -357,6 +317,30 @@ impl Sink for Http {
 
     fn reload(&self) {
         self.credentials.reload();
+    }
+}
+
+/// Describes a request that got no response.
+fn transport_error(address: &str, error: &reqwest::Error) -> BatchError {
+    // With TLS 1.3, a rejected client certificate is reported only after the handshake.
+    if let Some(cause) = causes(error).find(|cause| cause.is::<rustls::Error>()) {
+        let hint = old_certificate_remedy(&cause)
+            .unwrap_or("check the server's certificate and the `ca`, `cert` and `key` settings");
+        return BatchError::unavailable(format!("cannot connect to {address}: {cause}; {hint}"));
+    }
+
+    // `error` itself contains the URL, and its first cause only names the phase.
+    let mut details: Vec<_> = causes(error).map(ToString::to_string).collect();
+    if details.len() > 1 {
+        details.remove(0);
+    }
+    details.dedup();
+    let details = details.join(": ");
+
+    if error.is_connect() {
+        BatchError::unavailable(format!("cannot connect to {address}: {details}"))
+    } else {
+        BatchError::failed(format!("no response from {address}: {details}"))
     }
 }
 

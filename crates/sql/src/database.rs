@@ -5,7 +5,7 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 use async_trait::async_trait;
 use toa_outbox_core::{
     error::{Error, Result},
-    model::{issue::IssueKind, row::now_millis},
+    model::{endpoint::is_fanout, issue::IssueKind, row::now_millis},
     routing::naming::{DEFAULT_OUTBOX, Naming},
     settings::Settings,
     store::{
@@ -40,7 +40,7 @@ const LOCK_MARGIN: Duration = Duration::from_secs(2);
 const OLD_SNAPSHOT_SECONDS: i64 = 60;
 
 fn is_named_like_outbox(table: &str) -> bool {
-    table == DEFAULT_OUTBOX || table.ends_with("_outbox")
+    table == DEFAULT_OUTBOX || table.ends_with("_outbox") || is_fanout(table)
 }
 
 impl SqlHandle {

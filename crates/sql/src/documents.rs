@@ -39,7 +39,7 @@ use super::{
         session::Session,
     },
     dialect::Dialect,
-    names::{ACTIONS, MEMBERS, META, REGISTRY, STATS, record_name},
+    names::{ACTIONS, MEMBERS, META, REGISTRY, STANDINGS, STATS, record_name},
     text::{self, parse_document},
 };
 use crate::error::SqlFailure;
@@ -52,6 +52,7 @@ fn locate(key: Key<'_>) -> (&'static str, String) {
     match key {
         Key::Registry(id) => (REGISTRY, record_name(id)),
         Key::Audit(id) => (ACTIONS, id.to_owned()),
+        Key::Standing(id) => (STANDINGS, id.to_owned()),
     }
 }
 
@@ -360,6 +361,7 @@ impl Documents for SqlHandle {
                 (ACTIONS, format!("{range} ORDER BY name DESC LIMIT {limit}"))
             }
             Query::Stats(_) => (STATS, String::new()),
+            Query::Standings(ids) => (STANDINGS, format!("AND name IN ({})", params.bind_all(ids))),
         };
         let (mut documents, now) = self.read_all(operation, kind, &clauses, &params).await?;
 

@@ -26,6 +26,7 @@ pub mod connection;
 mod database;
 pub mod dialect;
 mod documents;
+mod endpoints;
 pub mod error;
 mod feed;
 mod inspect;

@@ -17,6 +17,7 @@ pub(super) const REGISTRY: &str = "registry";
 pub(super) const MEMBERS: &str = "members";
 pub(super) const STATS: &str = "stats";
 pub(super) const ACTIONS: &str = "actions";
+pub(super) const STANDINGS: &str = "endpoints";
 
 /// PostgreSQL's limit for identifiers.
 const MAX_NAME_LEN: usize = 63;

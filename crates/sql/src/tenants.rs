@@ -12,6 +12,7 @@ use std::{
 use async_trait::async_trait;
 use toa_outbox_core::{
     error::Result,
+    model::endpoint::FANOUT_SUFFIX,
     routing::tenant::Tenant,
     store::{
         DatabaseRef,
@@ -132,7 +133,8 @@ impl SequenceFeed {
              SELECT c.oid::bigint, nspname::text, relname::text, \
                coalesce(has_sequence_privilege(c.oid, 'SELECT, USAGE'), true)::int::bigint \
              FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace \
-             WHERE relkind = 'S' AND relname LIKE '%outbox{SEQUENCE_SUFFIX}' AND {IS_OTHER_SCHEMA}"
+             WHERE relkind = 'S' AND {IS_OTHER_SCHEMA} AND (relname LIKE '%outbox{SEQUENCE_SUFFIX}' \
+               OR relname LIKE '%{FANOUT_SUFFIX}{SEQUENCE_SUFFIX}')"
         );
         let records = self.home.query("listing sequences", "*", &sql, NO_PARAMS);
 

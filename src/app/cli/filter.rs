@@ -70,6 +70,9 @@ pub(super) struct FilterArgs {
     /// Only rows with this ordering key, event key or entity id, in sequence order
     #[arg(long, value_name = "KEY")]
     key: Option<String>,
+    /// Only the deliveries to the endpoint with this id, of a sink with `endpoints`
+    #[arg(long, value_name = "ID")]
+    endpoint: Option<String>,
     /// Only rows with this field, such as payload.orderId=42, or that match a MongoDB filter
     #[arg(long = "where", value_name = "PATH=VALUE|JSON", value_parser = parse::filter)]
     condition: Option<Document>,
@@ -94,6 +97,7 @@ impl From<FilterArgs> for RowQuery {
             until: args.until,
             lane: args.lane,
             key: args.key,
+            endpoint: args.endpoint,
             condition: args.condition,
             limit: args.limit.unwrap_or(0),
             newest: args.newest,

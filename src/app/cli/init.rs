@@ -6,6 +6,7 @@
 //!
 //! See the [glossary](toa_outbox_core::glossary) for *declared*, *discovered* and *manifest*.
 
+mod endpoints;
 mod from;
 mod moved;
 mod tenants;
@@ -14,7 +15,7 @@ use clap::Args;
 use serde_json::{Value, json};
 use toa_outbox_core::{
     error::{Error, Result},
-    model::retention::Retention,
+    model::{endpoint::is_fanout, retention::Retention},
     routing::{
         component::{Component, Origin},
         naming::{DEFAULT_OUTBOX, is_valid_name},
@@ -193,11 +194,18 @@ impl Init {
         };
         let outboxes = initializer.select().await?;
         // Validate the names and formats of all outboxes before changing any of them.
-        initializer.check(&outboxes).await?;
+        if !outboxes.is_empty() || config.endpoint_tables().is_empty() {
+            initializer.check(&outboxes).await?;
+        }
 
         let mut output = Output::best_effort(options.json);
         for outbox in &outboxes {
             initializer.init(outbox).await?.print(&mut output)?;
+        }
+        for table in initializer.init_endpoints().await? {
+            if !output.is_json {
+                output.line(format_args!("{table}: ready for endpoints"))?;
+            }
         }
 
         let is_discovering = config.components.is_empty() && !self.target.is_filtered();
@@ -293,13 +301,17 @@ impl Init {
                 tables.push(connect::resolve_name(kind, &name, &mut schema)?);
             }
         }
+        let endpoint_outboxes = config.endpoint_outboxes();
+        tables.retain(|table| !endpoint_outboxes.contains(table));
         if tables.is_empty() {
             tables.push(DEFAULT_OUTBOX.into());
         }
         // `--name` and `--from` apply to a single outbox, so they fail if there are several.
         self.check_single(tables.len())?;
 
+        let endpoints = config.endpoint_tables();
         let options = DdlOptions {
+            endpoints: &endpoints,
             // All migrations, unless `--migration` picks one.
             migrations: self
                 .migration
@@ -486,6 +498,12 @@ impl Initializer<'_> {
                 is_chosen: is_filtered,
             }));
         }
+
+        // `init_endpoints` creates these. The options apply to them only if they are named.
+        if self.args.outboxes.is_empty() && !is_filtered {
+            let own = self.config.endpoint_outboxes();
+            selected.retain(|outbox| !own.contains(&outbox.component.outbox_name()));
+        }
         Ok(selected)
     }
 
@@ -549,7 +567,8 @@ impl Initializer<'_> {
             // An outbox without a manifest is created in the latest format, so it needs no
             // migrations.
             migrations: if before.is_some() { pending } else { &[] },
-            ordered: args.ordered,
+            // The rows of a fan-out have the numbers of their events.
+            ordered: args.ordered && !outbox.component.is_fanout(),
             max_size: args.max_size,
         };
         // The definer is the MySQL account that the outbox's triggers run as, if there are any.
@@ -839,6 +858,7 @@ fn parse_size(text: &str) -> Result<u64, &'static str> {
 fn is_table(text: &str, declared: &[Component]) -> bool {
     text.rsplit_once('.').is_none_or(|(_, last)| {
         last.ends_with(DEFAULT_OUTBOX)
+            || is_fanout(last)
             || declared
                 .iter()
                 .any(|component| component.outbox_name() == last)

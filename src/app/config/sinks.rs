@@ -40,7 +40,7 @@ use toa_outbox_sinks::{
     kinds::{KINDS, Kind, OPTIONAL_KINDS},
 };
 
-use super::expressions::compile_filter;
+use super::{endpoints, expressions::compile_filter};
 
 /// The kind of the default sink.
 const DEFAULT_KIND: &str = "amqp";
@@ -173,11 +173,22 @@ pub(super) fn build_all(
     let mut sinks: Vec<SinkConfig> = Vec::new();
     for (index, table) in tables.into_iter().enumerate() {
         let section = root.element("sink", index);
-        let sink = build(table, &section, settings)?;
-        if sinks.iter().any(|other| other.name == sink.name) {
-            return Err(section.error("name", "duplicate sink name; names must be unique"));
+        let mut sink = build(table, &section, settings)?;
+        let mut fan_out = None;
+        if let Some(parts) = sink.target.endpoints() {
+            let mut others = sinks.iter().filter_map(|other| other.target.endpoints());
+            if others.any(|other| other.table == parts.table) {
+                return Err(section.error("endpoints", "another sink has these endpoints"));
+            }
+            fan_out = Some(endpoints::split_off_fan_out(&mut sink, parts, &section)?);
         }
-        sinks.push(sink);
+
+        for sink in fan_out.into_iter().chain([sink]) {
+            if sinks.iter().any(|other| other.name == sink.name) {
+                return Err(section.error("name", "duplicate sink name; names must be unique"));
+            }
+            sinks.push(sink);
+        }
     }
 
     // Without components, the error can name an outbox only once the database is connected.
@@ -210,7 +221,8 @@ pub(crate) fn validate_patterns(
     known: &[Component],
     layer: &Layer,
 ) -> Result<()> {
-    for sink in sinks {
+    // The fan-out has the patterns of a sink with endpoints.
+    for sink in sinks.iter().filter(|it| it.target.endpoints().is_none()) {
         let mut patterns = sink.selector.as_patterns().into_iter().flatten();
         if let Some(problem) = patterns.find_map(|pattern| pattern_form_error(pattern, known)) {
             let path = sink.table.clone();
@@ -268,6 +280,9 @@ fn build(table: RawValue, section: &Section<'_>, settings: &Settings) -> Result<
             .collect();
         section.error("kind", format!("expected one of {}", names.join(", ")))
     })?;
+    if section.is_set("endpoints") {
+        common.apply_endpoint_defaults();
+    }
     common.build(kind, table, section, settings)
 }
 
@@ -297,6 +312,16 @@ fn check_key(key: &str, kind: Option<&Kind>, section: &Section<'_>) -> Result<()
 }
 
 impl SinkTable {
+    fn apply_endpoint_defaults(&mut self) {
+        // Audit order is refused later, with a better message than its retry policy would get.
+        if self.order() != Order::Audit
+            && *self.retry.get_or_insert(Retry::Webhook) != Retry::Forever
+        {
+            self.dead_letter_ttl
+                .get_or_insert(endpoints::DEAD_LETTER_TTL);
+        }
+    }
+
     /// Validates the common keys, and has `kind` load its own from the whole `table`.
     fn build(
         &self,

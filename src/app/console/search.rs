@@ -11,7 +11,7 @@ use super::form::Fields;
 use crate::app::{outboxes::Outboxes, parse};
 
 /// The parameters of a search. `older_than` is an input only, and is resolved into `until`.
-const PARAMS: [&str; 13] = [
+const PARAMS: [&str; 14] = [
     "id",
     "dead_letter",
     "state",
@@ -21,6 +21,7 @@ const PARAMS: [&str; 13] = [
     "outbox",
     "reason",
     "partition",
+    "endpoint",
     "key",
     "field",
     "value",
@@ -132,6 +133,7 @@ impl Search {
             event_names: event_names.map(str::to_owned).collect(),
             reason: params.get_owned("reason"),
             partition: params.get_owned("partition"),
+            endpoint: params.get_owned("endpoint"),
             key: params.get_owned("key"),
             condition,
             until: params.parse_field("until", parse::timestamp)?,

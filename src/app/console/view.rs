@@ -13,6 +13,7 @@ use toa_outbox_core::{
     store::inspect::{DeliveryState, cause},
     util::{clock::format_millis, variant::unknown_variant},
 };
+use toa_outbox_relay::admin::invalid_arg;
 
 use super::{
     Console, Site,
@@ -70,6 +71,16 @@ pub(super) async fn json_handler<V: View>(
     _: Session,
     fields: Fields,
 ) -> Response {
+    // A form leaves it blank. An application that does would show a customer everyone's rows.
+    if fields.submitted().any(|field| field == ("endpoint", "")) {
+        let error = invalid_arg(
+            "endpoint",
+            "",
+            "the value is empty; give one, or omit the parameter",
+        );
+        return HttpError::from(error).into_json();
+    }
+
     match load::<V>(&site, &fields).await {
         Ok((_, view)) => json_response(&view.to_json()),
         Err(error) => error.into_json(),

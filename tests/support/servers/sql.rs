@@ -398,7 +398,7 @@ fn to_document(row: &AnyRow) -> sqlx::Result<Document> {
         "pending": number("pending")?,
         "event": {
             "name": text("name")?,
-            "payload": parse_json(row.try_get("payload")?)?,
+            "payload": text("payload")?.map(parse_json).transpose()?,
             "key": text("msg_key")?,
         },
     };

@@ -12,6 +12,7 @@ use crate::{
     error::{Error, Result},
     model::{
         canonical::short_digest,
+        endpoint::is_fanout,
         entity_fields::{EntityFields, TOA_FIELDS},
         event::event_name_error,
         route::NAMED_PREFIX,
@@ -301,6 +302,9 @@ impl Component {
     /// Returns the routes of the labels and named events in `names`, or all routes if it is `None`.
     /// A list that has nothing but labels does not restrict named events.
     pub(super) fn listed_routes(&self, sink: &Arc<str>, names: Option<&[String]>) -> Vec<Route> {
+        if self.is_fanout() {
+            return Vec::new();
+        }
         let Some(names) = names else {
             return self.routes_for(sink, |_| true, None);
         };
@@ -337,9 +341,22 @@ impl Component {
         Some(short_digest(&text))
     }
 
-    /// Returns the routes that match the sink's `patterns`.
+    /// Returns `true` if the rows are deliveries to endpoints, which only their own sink may get.
+    #[doc(hidden)]
+    pub fn is_fanout(&self) -> bool {
+        self.outbox.as_deref().is_some_and(is_fanout)
+    }
+
+    /// Returns the routes that match the sink's `patterns`. Only the name of its table selects a
+    /// fan-out outbox, and that is no valid pattern for any other sink.
     #[doc(hidden)]
     pub fn sink_routes(&self, sink: &Arc<str>, patterns: &[String]) -> Vec<Route> {
+        if self.is_fanout() {
+            let is_own = patterns.contains(&self.outbox_name());
+            let routes = is_own.then(|| self.routes_for(sink, |_| false, None));
+            return routes.unwrap_or_default();
+        }
+
         let prefix = format!("{}.", self.id());
         let is_selected = |label: &str| {
             let name = format!("{prefix}{label}");

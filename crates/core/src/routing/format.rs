@@ -138,7 +138,7 @@ impl Format {
             own.push(name.clone());
         }
 
-        // An event may carry the headers of the message that caused it, from any tenant.
+        // The sink sets this header from `Message::tenant`, which prefers the database's tenant.
         let claims: Vec<_> = merged
             .keys()
             .filter(|name| claims_tenant(name))

@@ -12,7 +12,7 @@ use serde::de::DeserializeOwned;
 use super::{
     address::Address,
     encoding::{Encoding, to_text},
-    tenant::Tenant,
+    tenant::{TENANT_HEADER, Tenant},
 };
 use crate::{
     error::BoxError,
@@ -115,10 +115,21 @@ impl Message {
         &self.message_type.component
     }
 
-    /// Returns the tenant, with which [`row_id`](Self::row_id) then starts. Only a sidecar has one.
+    /// Returns the [tenant of the database](Self::database_tenant), or else the one that the event
+    /// was emitted for, if that is a valid name.
     #[doc(hidden)]
     pub fn tenant(&self) -> Option<&str> {
-        self.message_type.tenant.as_ref().map(Tenant::as_str)
+        let own = self.database_tenant().map(Tenant::as_str);
+        own.or_else(|| {
+            let claimed = self.row.event.headers().get(TENANT_HEADER)?.as_str();
+            claimed.filter(|name| Tenant::is_valid(name))
+        })
+    }
+
+    /// Returns the tenant with which [`row_id`](Self::row_id) starts. Only a sidecar has one.
+    #[doc(hidden)]
+    pub fn database_tenant(&self) -> Option<&Tenant> {
+        self.message_type.tenant.as_ref()
     }
 
     /// Returns the [key](Self::key) after the tenant, for a destination that orders or compacts the

@@ -1,6 +1,9 @@
 //! Derives the component name of an outbox that has no stored one.
 
-use crate::model::event::event_name_error;
+use crate::model::{
+    endpoint::{FANOUT_SUFFIX, is_fanout},
+    event::event_name_error,
+};
 
 const SUFFIX: &str = "_outbox";
 
@@ -23,6 +26,11 @@ impl Naming {
     /// and the default outbox gives `shop.outbox`. No other prefix is a namespace, so
     /// `order_items_outbox` gives `shop.order_items`.
     pub fn derive(&self, outbox: &str) -> Option<String> {
+        if is_fanout(outbox) {
+            let endpoints = outbox.strip_suffix(FANOUT_SUFFIX)?;
+            return Some(format!("{}.{endpoints}_fanout", self.namespace));
+        }
+
         let entities = match entity_collection(outbox) {
             Some(entities) => entities,
             None => self.default_outbox.filter(|default| *default == outbox)?,

@@ -8,12 +8,12 @@ use std::{borrow::Cow, fmt, sync::Arc};
 use super::label::pattern;
 use crate::model::{canonical::digest, lane::LANES};
 
-/// The header that names a message's tenant. Only the relay sets it.
+/// The header that names a message's tenant. An event's own counts only if its database has none.
 pub const TENANT_HEADER: &str = "toa-tenant";
 
 /// The error of a template or a filter that needs a tenant.
-pub(super) const NO_TENANT: &str = "the event has no tenant; write it in one of the `tenants`, or \
-    else set `tenant` in the sidecar's settings";
+pub const NO_TENANT: &str = "the event has no tenant; emit it with one, write it in one \
+    of the `tenants`, or set `tenant` in the sidecar's settings";
 
 /// The limit of both MongoDB and PostgreSQL.
 const MAX_NAME_BYTES: usize = 63;
@@ -30,11 +30,14 @@ impl Tenant {
 
     /// Returns `None` unless `name` is as [expected](Self::EXPECTED).
     pub fn parse(name: &str) -> Option<Self> {
+        Self::is_valid(name).then(|| Self(name.into()))
+    }
+
+    pub fn is_valid(name: &str) -> bool {
         let is_reserved = |c: char| c.is_control() || "/*,\"'".contains(c);
-        let is_valid = (1..=MAX_NAME_BYTES).contains(&name.len())
+        (1..=MAX_NAME_BYTES).contains(&name.len())
             && name.trim() == name
-            && !name.contains(is_reserved);
-        is_valid.then(|| Self(name.into()))
+            && !name.contains(is_reserved)
     }
 
     pub fn as_str(&self) -> &str {

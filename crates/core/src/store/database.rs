@@ -11,6 +11,7 @@ use super::{
     check::{CommitStall, ServerReport, Wording},
     copy_trigger::CopyTriggers,
     documents::Documents,
+    endpoints::EndpointStore,
     feed::{InsertFeed, OutboxSet, change_stream::ChangeSource, ordered::CommitLog},
 };
 use crate::{
@@ -35,7 +36,7 @@ pub type NameFilter<'a> = dyn Fn(&str) -> bool + Sync + 'a;
 
 /// A connection pool for one database.
 #[async_trait]
-pub trait Database: Documents + GroupStore {
+pub trait Database: Documents + EndpointStore + GroupStore {
     fn name(&self) -> &str;
 
     /// Sends no request. What depends on the topology, `is_sharded` and `new_rows`, is valid only

@@ -1,5 +1,5 @@
-//! The documents that all outboxes of a database share: the sink registry, the audit log and
-//! delivery statistics.
+//! The documents that all outboxes of a database share: the sink registry, the audit log,
+//! delivery statistics and the standing of failing endpoints.
 
 use std::time::Duration;
 
@@ -26,6 +26,8 @@ pub enum Key<'a> {
     Registry(&'a Document),
     /// An entry of the audit log, which expires after [`AUDIT_RETENTION`].
     Audit(&'a str),
+    /// What the relay knows about a failing endpoint. The id is ASCII.
+    Standing(&'a str),
 }
 
 /// A set of documents of one kind.
@@ -40,6 +42,8 @@ pub enum Query<'a> {
     /// At least the [`SinkMinute`]s that start at this time or later, unsorted. The counts of
     /// different instances may be separate documents.
     Stats(i64),
+    /// The [standings](Key::Standing) with these ids.
+    Standings(&'a [String]),
 }
 
 /// Times are Unix milliseconds by the server's clock. `operation` describes the caller's purpose

@@ -135,6 +135,8 @@ pub struct DdlOptions<'a> {
     pub key_index: bool,
     /// The inbox table, as `[schema.]table`. Its default schema is that of the outboxes.
     pub inbox: Option<&'a str>,
+    /// The tables of endpoints. Each comes with its two outboxes.
+    pub endpoints: &'a [String],
     /// The name for an outbox that has none yet. It must be
     /// [valid](crate::routing::naming::is_valid_name).
     pub name: Option<&'a str>,

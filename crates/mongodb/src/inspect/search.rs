@@ -76,6 +76,16 @@ impl<'a> MongoSearch<'a> {
             return Ok(());
         }
 
+        if let Some(ids) = self.filter.endpoint_ids(&self.store.collection) {
+            let base = doc! { "_id": { "$gte": ids.start, "$lt": ids.end } };
+            let scan = Scan::new(base, ID_INDEX, self.selection.clone());
+            self.scans = vec![Scan {
+                field: SortField::Id,
+                ..scan
+            }];
+            return Ok(());
+        }
+
         let has_key_index = self.use_key_index().await?;
         if self.filter.order() != ListOrder::PrimaryKey {
             let undated: Vec<_> = self.scans.iter().flat_map(Scan::without_time).collect();
@@ -202,7 +212,7 @@ impl<'a> MongoSearch<'a> {
         let matched = self
             .store
             .to_match(&self.component, raw, filter.needs_validation());
-        if Conditions(filter).reads_broken_list(raw) {
+        if filter.endpoint.is_none() && Conditions(filter).reads_broken_list(raw) {
             return Some(matched.with_routes(&self.routes, filter));
         }
         filter.select(matched, &self.routes)

@@ -18,7 +18,7 @@ use crate::{
     error::store_error,
 };
 
-pub(crate) const OUTBOX_PATTERN: &str = "._outbox$";
+pub(crate) const OUTBOX_PATTERN: &str = "._(outbox|toa_fanout)$";
 
 pub(crate) const LIST_OPERATION: &str = "listing collections (privilege listCollections)";
 

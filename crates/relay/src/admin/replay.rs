@@ -54,7 +54,11 @@ impl RowAction {
     /// Refuses a filter that would select deliveries by default alone, and the discarding of
     /// delivered ones.
     pub fn check(self, filter: &RowQuery, terms: &Terms) -> Result<()> {
-        if filter.ids.is_empty() && filter.state.is_none() && filter.sink.is_none() {
+        if filter.ids.is_empty()
+            && filter.state.is_none()
+            && filter.sink.is_none()
+            && filter.endpoint.is_none()
+        {
             let Terms {
                 sink,
                 state,

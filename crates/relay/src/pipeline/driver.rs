@@ -89,6 +89,9 @@ const WHOLE_SINK: &str = "";
 /// One probe in this many prefers a message that has failed once.
 const RETRY_PROBE_PERIOD: u64 = 3;
 
+/// The longest backoff of a customer's partition, in poll intervals. Many may be down for days.
+const CUSTOMER_BACKOFF_INTERVALS: u32 = 12;
+
 /// How often a sink that is not ready is asked for the reason.
 const HEALTH_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -104,7 +107,7 @@ pub struct Driver {
     /// The most that is in flight to a named partition, which leaves permits for the others. The
     /// last run may exceed it, and so may the only message.
     partition_share: Load,
-    /// The poll interval, which is also the longest backoff.
+    /// The poll interval.
     interval: Duration,
     after_outage: AfterOutage,
     retry: RetryPolicy,
@@ -157,8 +160,13 @@ impl Driver {
         limits.concurrency = limits.concurrency.max(1);
         let timeout = limits.timeout.unwrap_or(settings.sink_timeout);
 
+        let max_backoff = match limits.total_concurrency {
+            Some(_) => settings.interval * CUSTOMER_BACKOFF_INTERVALS,
+            None => settings.interval,
+        };
+
         let state = State {
-            partitions: Partitions::new(name, &sink.format(), limits, timeout, settings.interval),
+            partitions: Partitions::new(name, &sink.format(), limits, timeout, max_backoff),
             calls: Calls::default(),
             openings: 0,
             last_outage: LastOutage::default(),

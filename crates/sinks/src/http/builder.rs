@@ -27,7 +27,7 @@ use crate::common::{
 };
 
 const DEFAULT_CONCURRENCY: usize = 32;
-const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The most payload in a batch. Many servers refuse much larger bodies by default.
 const BATCH_BYTES: usize = 1024 * 1024;
@@ -57,6 +57,15 @@ pub(crate) struct HttpConfig {
     pub(super) tls: Tls,
     #[serde(rename = "<batching>")]
     pub(super) batching: Batching,
+    /// Replaces `url`. The remaining keys require it.
+    pub(super) endpoints: Option<String>,
+    #[serde(deserialize_with = "de::words")]
+    pub(super) allowed_networks: Vec<String>,
+    #[serde(deserialize_with = "de::duration")]
+    pub(super) disable_after: Option<Duration>,
+    #[serde(deserialize_with = "de::words")]
+    pub(super) forward_headers: Vec<String>,
+    pub(super) proxy: Option<String>,
 }
 
 /// A builder for [`Http`], created by [`Http::builder`].

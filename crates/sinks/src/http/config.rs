@@ -11,6 +11,7 @@ use toa_outbox_core::{
 use super::{
     HttpBuilder,
     builder::{HttpConfig, parse_url},
+    endpoints,
     headers::{is_allowed_for_events, normalize},
 };
 use crate::config::{Context, Table, Target, check_pairs};
@@ -22,8 +23,14 @@ impl Table for HttpConfig {
     /// template.
     fn build(self, context: &Context<'_>) -> Result<Box<dyn Target>> {
         let section = context.section;
+        if let Some(table) = self.endpoints.clone() {
+            return endpoints::config::build(self, &table, section);
+        }
         if !section.is_set("url") {
             return Err(section.error("url", "this key is required"));
+        }
+        for key in endpoints::config::OWN_KEYS {
+            section.check_requires(key, "endpoints")?;
         }
         section.check_exclusive("secret", "secret_file")?;
         section.check_exclusive("password", "password_file")?;

@@ -11,7 +11,7 @@ use std::{
 use aws_lc_rs::hmac;
 use base64::{Engine, engine::general_purpose::STANDARD};
 use reqwest::{
-    Client, Url,
+    Client, ClientBuilder, Url,
     header::{HeaderMap, HeaderName, HeaderValue, USER_AGENT},
     redirect, retry,
 };
@@ -34,6 +34,23 @@ const MIN_REDACTED_LEN: usize = 4;
 
 const EXPECTED_SECRET: &str = "expected whsec_ followed by padded base64, as Standard Webhooks \
     libraries require; generate a secret with: echo whsec_$(openssl rand -base64 32)";
+
+pub(super) const DEFAULT_USER_AGENT: HeaderValue =
+    HeaderValue::from_static(concat!("toa-outbox/", env!("CARGO_PKG_VERSION")));
+
+/// Returns the settings that the clients of all webhooks share.
+pub(super) fn client_builder(tls: &ClientConfig, timeout: Duration) -> ClientBuilder {
+    Client::builder()
+        .tls_backend_preconfigured(tls.clone())
+        .http1_only()
+        // A redirect could send the event and the credentials to another host.
+        .redirect(redirect::Policy::none())
+        // With no retries allowed, reqwest does not copy each request.
+        .retry(retry::never().max_retries_per_request(0))
+        // Must expire before the request timeout. A failure to connect is an outage, whereas a
+        // request timeout would use up one of the message's attempts.
+        .connect_timeout(MAX_CONNECT_TIMEOUT.min(timeout / 2))
+}
 
 /// How a [`Secret`] becomes a header value.
 #[derive(Clone)]
@@ -169,16 +186,7 @@ impl CredentialSources {
 
         let tls = self.load_tls(url)?;
         let client = |max_idle| {
-            Client::builder()
-                .tls_backend_preconfigured(tls.clone())
-                .http1_only()
-                // A redirect could send the event and the credentials to another host.
-                .redirect(redirect::Policy::none())
-                // With no retries allowed, reqwest does not copy each request.
-                .retry(retry::never().max_retries_per_request(0))
-                // Must expire before the request timeout. A failure to connect is an outage,
-                // whereas a request timeout would use up one of the message's attempts.
-                .connect_timeout(MAX_CONNECT_TIMEOUT.min(timeout / 2))
+            client_builder(&tls, timeout)
                 .pool_idle_timeout(IDLE_TIMEOUT)
                 .pool_max_idle_per_host(max_idle)
                 .build()
@@ -255,9 +263,7 @@ impl CredentialSources {
             }
         }
 
-        let user_agent = concat!("toa-outbox/", env!("CARGO_PKG_VERSION"));
-        let user_agent = HeaderValue::from_static(user_agent);
-        headers.entry(USER_AGENT).or_insert(user_agent);
+        headers.entry(USER_AGENT).or_insert(DEFAULT_USER_AGENT);
         Ok(headers)
     }
 

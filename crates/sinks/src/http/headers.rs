@@ -1,5 +1,7 @@
 //! Decides which request headers the configuration and the events may set.
 
+use std::borrow::Cow;
+
 use reqwest::header::{HeaderMap, HeaderName};
 use toa_outbox_core::{
     error::BoxError,
@@ -116,12 +118,19 @@ pub(super) fn add_metadata(headers: &mut HeaderMap, message: &Message) -> Result
         }
     }
 
-    let entity = String::from_utf8(Encoding::Json.encode(message.entity_id())?)?;
-    headers.insert("toa-entity", (*escape(&entity)).try_into()?);
-    for (name, value) in metadata::headers(message) {
+    for (name, value) in metadata(message)? {
         headers.insert(name, (*value).try_into()?);
     }
     Ok(())
+}
+
+/// Returns the `toa-*` headers that describe `message`, as visible ASCII.
+pub(super) fn metadata(
+    message: &Message,
+) -> Result<impl Iterator<Item = (&'static str, Cow<'_, str>)>, BoxError> {
+    let entity = String::from_utf8(Encoding::Json.encode(message.entity_id())?)?;
+    let entity = ("toa-entity", escape(&entity).into_owned().into());
+    Ok(metadata::headers(message).chain([entity]))
 }
 
 /// CGI-style servers do not distinguish `_` from `-`.

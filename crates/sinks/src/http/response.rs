@@ -96,6 +96,17 @@ impl Response {
         }
     }
 
+    /// Returns the response as if it had no body, and so no disposition.
+    pub(super) fn without_body(response: &reqwest::Response) -> Self {
+        Self {
+            status: response.status(),
+            headers: response.headers().clone(),
+            body: Vec::new(),
+            end: BodyEnd::Complete,
+            has_idempotency_key: false,
+        }
+    }
+
     /// Returns the start of the body as a one-line suffix for a reason, without `redactions`.
     pub(super) fn excerpt(&self, redactions: &[String]) -> String {
         // Escapes would use up six times the room, and could hide a secret.
@@ -259,7 +270,7 @@ impl Response {
     }
 
     /// Returns what the status alone means for every message.
-    fn status_outcome(&self, excerpt: &str) -> Result<Outcome, BatchError> {
+    pub(super) fn status_outcome(&self, excerpt: &str) -> Result<Outcome, BatchError> {
         if self.status.is_success() {
             return Ok(Outcome::Delivered);
         }

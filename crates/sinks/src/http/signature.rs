@@ -2,22 +2,40 @@
 //!
 //! <https://github.com/standard-webhooks/standard-webhooks/blob/main/spec/standard-webhooks.md>
 
+use std::time::{SystemTime, UNIX_EPOCH};
+
 use aws_lc_rs::hmac;
 use base64::{Engine, engine::general_purpose::STANDARD};
+use reqwest::header::HeaderMap;
 use toa_outbox_core::{
-    model::canonical::digest,
+    error::BoxError,
+    model::{canonical::digest, endpoint::decode_secret},
     routing::{cloud_event::escape, message::Message},
 };
 
-/// Decodes `whsec_` followed by padded base64, the only form that all official libraries and the
-/// project's client packages read as the same key.
 pub(super) fn parse_secret(secret: &str) -> Option<hmac::Key> {
-    let bytes = STANDARD.decode(secret.strip_prefix("whsec_")?).ok()?;
-    (!bytes.is_empty()).then(|| hmac::Key::new(hmac::HMAC_SHA256, &bytes))
+    decode_secret(secret).map(|bytes| hmac::Key::new(hmac::HMAC_SHA256, &bytes))
+}
+
+/// Sets `webhook-id`, `webhook-timestamp` and, if there are `keys`, `webhook-signature`.
+pub(super) fn sign_request(
+    headers: &mut HeaderMap,
+    keys: &[hmac::Key],
+    id: &str,
+    body: &[u8],
+) -> Result<(), BoxError> {
+    let timestamp = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs();
+    if !keys.is_empty() {
+        let signature = sign(keys, id, timestamp, body);
+        headers.insert("webhook-signature", signature.try_into()?);
+    }
+    headers.insert("webhook-id", id.try_into()?);
+    headers.insert("webhook-timestamp", timestamp.into());
+    Ok(())
 }
 
 /// Returns the value of `webhook-signature`: one signature per key, separated by spaces.
-pub(super) fn sign(keys: &[hmac::Key], id: &str, timestamp: u64, body: &[u8]) -> String {
+fn sign(keys: &[hmac::Key], id: &str, timestamp: u64, body: &[u8]) -> String {
     let prefix = format!("{id}.{timestamp}.");
     let mut signatures = String::new();
     for key in keys {

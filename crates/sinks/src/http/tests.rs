@@ -4,8 +4,9 @@ use std::{fs, time::Duration};
 
 use test_support::{Reply, WebhookServer};
 use toa_outbox_core::{
+    model::event::Change,
     routing::encoding::Encoding,
-    sink::fixtures::{encoded_message, keyed_message, message},
+    sink::fixtures::{encoded_message, event_message, keyed_message, message},
 };
 use tokio::net::TcpListener;
 
@@ -50,6 +51,21 @@ async fn single_message_has_raw_body_and_metadata_headers() {
     ] {
         assert_eq!(request.header(name), value, "{name}");
     }
+}
+
+#[tokio::test]
+async fn event_with_thousands_of_headers_is_rejected() {
+    let server = WebhookServer::start().await;
+    let http = builder(&server).build().unwrap();
+
+    for (count, is_sent) in [(100, true), (25_000, false)] {
+        let mut change = Change::created(bson::doc! {});
+        change.headers = (0..count).map(|n| (format!("x-{n}"), "a".into())).collect();
+
+        let outcomes = http.send(&[event_message(change)]).await.unwrap();
+        assert_eq!(matches!(outcomes[0], Outcome::Reject(_)), !is_sent);
+    }
+    assert_eq!(server.requests().len(), 1);
 }
 
 #[tokio::test]

@@ -75,6 +75,12 @@ fn states(filter: &RowQuery) -> &'static [State] {
 impl Table {
     /// Returns the ranges that yield the order of `filter` at the least cost.
     pub(super) async fn ranges(&self, filter: &RowQuery) -> Result<Vec<Range<'_>>> {
+        if let Some(ids) = filter.endpoint_ids(&self.name) {
+            let mut range = self.range(self.scan_ids(ids), filter, None, None);
+            range.access = Access::Sorting("0");
+            return Ok(vec![range]);
+        }
+
         let by_key = self.key_scans(filter).await?;
         let has_key_index = by_key.is_some();
         let mut ranges = self.state_ranges(filter, by_key);
@@ -339,7 +345,9 @@ impl Range<'_> {
         }
 
         let on_row = |condition: String| match filter.state() {
-            StateFilter::Dead => format!("{} IS NOT NULL", self.table.lookup_if("id", &condition)),
+            StateFilter::Dead if filter.endpoint.is_none() => {
+                format!("{} IS NOT NULL", self.table.lookup_if("id", &condition))
+            }
             _ => condition,
         };
         conditions.into_iter().map(on_row).fold(scan, Scan::and)

@@ -220,6 +220,19 @@ impl Table {
         Scan::new(format!("{table} WHERE TRUE"), ("id", "id"), "size".into())
     }
 
+    /// Scans the rows whose event ids are in the range `ids`, by id.
+    pub(crate) fn scan_ids(&self, ids: std::ops::Range<String>) -> Scan {
+        let table = self.dialect().indexed(&self.name, "by_event");
+        // The addition keeps PostgreSQL from choosing the primary key.
+        let mut scan = Scan::new(
+            format!("{table} WHERE TRUE"),
+            ("id + 0", "id"),
+            "size".into(),
+        );
+        let (start, end) = (scan.params.bind(ids.start), scan.params.bind(ids.end));
+        scan.and(format!("event_id >= {start} AND event_id < {end}"))
+    }
+
     /// Scans the rows in one state: finished rows by `done_at`, and the others by `pending`.
     pub(crate) fn scan_state(&self, state: State) -> Scan {
         if state == Finished {

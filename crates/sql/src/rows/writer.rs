@@ -2,6 +2,8 @@
 //!
 //! That session can have any character set, so text crosses it as [bytes](Params::binary).
 
+mod endpoints;
+
 use std::time::Duration;
 
 use bson::Bson;
@@ -96,7 +98,7 @@ pub enum Inserted {
     Duplicate,
 }
 
-/// Writes to an outbox or an inbox.
+/// Writes to an outbox, an inbox or a table of endpoints.
 #[derive(Clone, Debug)]
 pub struct Writer {
     dialect: Dialect,

@@ -3,6 +3,7 @@
 use serde_json::json;
 use toa_outbox_core::{
     error::{Error, Result},
+    model::endpoint::{fanout_outbox, notice_outbox},
     store::{
         DdlOptions,
         documents::outbox_id,
@@ -21,8 +22,8 @@ use crate::{
     names::{META, TableName, record_name},
 };
 
-/// Returns the statements that create the outboxes `tables` in `schema`, and the inbox of
-/// `options`, if any. Each starts with its comments and ends with a semicolon.
+/// Returns the statements that create the outboxes `tables` in `schema`, and the inbox and the
+/// endpoints of `options`. Each starts with its comments and ends with a semicolon.
 pub fn statements(
     dialect: Dialect,
     schema: Option<&str>,
@@ -37,6 +38,16 @@ pub fn statements(
     let inbox_schema = inbox.as_ref().and_then(|inbox| inbox.schema.as_deref());
     for name in schema.iter().chain(&inbox_schema) {
         TableName::check_schema(name, dialect)?;
+    }
+
+    // The tables of the endpoints get no manifest, so that `options` do not apply to them.
+    let mut of_endpoints = Vec::new();
+    for table in options.endpoints {
+        of_endpoints.extend([
+            (Section::Endpoints, table.to_owned()),
+            (Section::Outbox, fanout_outbox(table)),
+            (Section::Outbox, notice_outbox(table)),
+        ]);
     }
 
     let creates_tables = options
@@ -55,8 +66,9 @@ pub fn statements(
         ));
         parts.extend(ddl(Section::Meta, META));
 
+        let changes_outboxes = !creates_tables || Scripts::of(migration).late_column.is_none();
         for table in &tables {
-            if !creates_tables || Scripts::of(migration).late_column.is_none() {
+            if changes_outboxes {
                 parts.extend(ddl(Section::Outbox, table));
             }
             if options.ordered {
@@ -68,6 +80,9 @@ pub fn statements(
             parts.extend(manifest.map(|sql| fill_manifest(&sql, migration, table, options)));
         }
 
+        for (section, table) in of_endpoints.iter().filter(|_| changes_outboxes) {
+            parts.extend(ddl(*section, table));
+        }
         if let Some(inbox) = &inbox {
             let schema = inbox_schema.or(schema);
             parts.extend(Section::Inbox.ddl(migration, dialect, schema, &inbox.table));
@@ -83,6 +98,9 @@ pub fn statements(
             if options.ordered {
                 objects.add(Section::Keys, schema, table);
             }
+        }
+        for (section, table) in &of_endpoints {
+            objects.add(*section, schema, table);
         }
         if let Some(inbox) = &inbox {
             objects.add(Section::Inbox, inbox_schema.or(schema), &inbox.table);

@@ -69,6 +69,7 @@ impl Index {
             Section::Meta => vec![index("", PRIMARY_KEY, "kind, name", "")],
             Section::Keys => vec![index("_keys", PRIMARY_KEY, "msg_key", "")],
             Section::Inbox => vec![index("", PRIMARY_KEY, "message_key", "")],
+            Section::Endpoints => vec![index("", PRIMARY_KEY, "id", "")],
             Section::Outbox => vec![
                 index("", PRIMARY_KEY, "id", ""),
                 index("", EVENT_KEY, "event_id", ""),

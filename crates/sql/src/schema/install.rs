@@ -148,7 +148,7 @@ impl SqlHandle {
         let init = match section {
             Section::Keys => CliCommand::new("init --ordered").arg(table),
             Section::Outbox => CliCommand::init(table),
-            Section::Meta | Section::Inbox => CliCommand::new("init"),
+            Section::Meta | Section::Inbox | Section::Endpoints => CliCommand::new("init"),
         };
         // `outbox_meta` stores each outbox's name and retention. It may be missing because an
         // outbox was moved without it, or because the connection uses the wrong schema.
@@ -325,7 +325,9 @@ impl SqlHandle {
             // The script recognizes indexes by name, which a rename or copy defeats.
             // `create_indexes` below recognizes them by definition.
             Section::Outbox => session.script(&without_indexes(ddl)).await?,
-            Section::Meta | Section::Keys | Section::Inbox => session.script(ddl).await?,
+            Section::Meta | Section::Keys | Section::Inbox | Section::Endpoints => {
+                session.script(ddl).await?
+            }
         }
         self.remove_stale_links(&mut session, section, table)
             .await?;

@@ -19,6 +19,8 @@ pub(crate) enum Section {
     Keys,
     /// A consumer's table.
     Inbox,
+    /// The application's webhooks. No relay writes to it, so it is no part of an outbox's format.
+    Endpoints,
 }
 
 impl Section {
@@ -35,6 +37,10 @@ impl Section {
             Self::Outbox => "outbox",
             Self::Keys => "keys",
             Self::Inbox => "inbox",
+            Self::Endpoints => {
+                let script = endpoints_script(dialect);
+                return (migration.version == 1).then(|| fill(script, dialect, schema, table));
+            }
         };
         render(title, migration, dialect, schema, table)
     }
@@ -52,6 +58,7 @@ impl Section {
             Self::Outbox => &OUTBOX[..2],
             Self::Keys => &[("_keys", "msg_key, seq, lane")],
             Self::Inbox => &[("", "message_key, handled_at")],
+            Self::Endpoints => &[("", "id, tenant, url, secrets, events, enabled, revision")],
         }
     }
 }
@@ -64,17 +71,29 @@ pub(super) fn render(
     schema: Option<&str>,
     table: &str,
 ) -> Option<String> {
-    let sql = Scripts::of(migration)
+    let script = Scripts::of(migration)
         .template(dialect)
         .split("-- section: ")
-        .find_map(|section| section.strip_prefix(title))?
+        .find_map(|section| section.strip_prefix(title))?;
+    Some(fill(script, dialect, schema, table))
+}
+
+fn endpoints_script(dialect: Dialect) -> &'static str {
+    match dialect {
+        Dialect::Postgres => include_str!("endpoints/postgres.sql"),
+        Dialect::MySql => include_str!("endpoints/mysql.sql"),
+        Dialect::Sqlite => include_str!("endpoints/sqlite.sql"),
+    }
+}
+
+fn fill(script: &str, dialect: Dialect, schema: Option<&str>, table: &str) -> String {
+    script
         .trim()
         .replace("{schema}", &dialect.schema_prefix(schema))
         .replace("{database}", &mysql_database(schema))
         .replace("{not_in_name}", &not_in_name(dialect))
         .replace("{table}", table)
-        .replace("{now}", dialect.now());
-    Some(sql)
+        .replace("{now}", dialect.now())
 }
 
 /// Returns an expression for the name of the MySQL database that has the tables.

@@ -88,5 +88,9 @@ async fn init_existing(
     for outbox in &outboxes {
         initializer.init(outbox).await?;
     }
+    // A database without an outbox has no events, and may be the home or just dropped.
+    if !outboxes.is_empty() {
+        initializer.init_endpoints().await?;
+    }
     Ok(outboxes.len())
 }

@@ -35,6 +35,7 @@ pub(super) struct SearchForm {
     applied: Fields,
     outboxes: Vec<Choice>,
     sinks: Vec<Choice>,
+    has_endpoints: bool,
     show_payloads: bool,
     error: Option<FieldError>,
 }
@@ -70,6 +71,7 @@ impl SearchForm {
             sinks: sinks
                 .map(|name| (name.to_owned(), name.to_owned()))
                 .collect(),
+            has_endpoints: outboxes.handles.iter().any(|it| it.component.is_fanout()),
             show_payloads: console.privacy.show_payloads,
             error: None,
         }
@@ -121,6 +123,9 @@ impl SearchForm {
                 (self.dropdown("State", "state", None, &states))
                 (self.dropdown("Outbox", "outbox", Some("all"), &self.outboxes))
                 (self.dropdown("Sink", "sink", Some("all"), &self.sinks))
+                @if self.has_endpoints || param("endpoint").is_some() {
+                    (self.input("Endpoint", "endpoint", param("endpoint"), "ep_1", 10))
+                }
                 (self.input("Event", "event", param("event"), "order.paid", 10))
                 @for event in self.given.get_all("event").skip(1) {
                     label { "Or event" input name="event" value=(event) size="10"; }

@@ -23,6 +23,10 @@ impl RowQuery {
         if !self.ids.is_empty() {
             return ListOrder::Time;
         }
+        // The ids of an endpoint's rows are its only index.
+        if self.endpoint.is_some() {
+            return ListOrder::PrimaryKey;
+        }
 
         // Whether a row can finish, or be reopened, and match both before and after.
         let spans_finish = match self.state() {

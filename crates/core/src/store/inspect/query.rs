@@ -4,6 +4,7 @@
 //! until it is routed. See the [glossary](crate::glossary) for *route*, *delivery* and *routed*.
 
 use std::{
+    ops::Range,
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering},
@@ -17,6 +18,7 @@ use serde::Serialize;
 use super::{DeliveryState, RouteState, RowSummary, StateFilter, cause};
 use crate::{
     model::{
+        endpoint::{delivery_ids, is_fanout},
         event::EventKind,
         route::RouteId,
         row::{Date, RowRef},
@@ -76,6 +78,8 @@ pub struct RowQuery {
     pub lane: Option<u8>,
     /// Only rows with this ordering key, event key or entity id, in sequence order.
     pub key: Option<String>,
+    /// Only the deliveries to the endpoint with this id.
+    pub endpoint: Option<String>,
     /// Only rows that match this MongoDB filter.
     pub condition: Option<Document>,
     /// Maximum number of rows, or 0 for no limit; ignored if ids are given.
@@ -303,10 +307,13 @@ impl RowQuery {
         self
     }
 
-    /// Without a state, a lookup by id, key or field covers all of them, since the user does not
+    /// Without a state, a lookup by id, key, endpoint or field covers all of them, since the user does not
     /// know what became of the event. `replay` and `discard` have their own default.
     pub fn state(&self) -> StateFilter {
-        let is_lookup = !self.ids.is_empty() || self.key.is_some() || self.condition.is_some();
+        let is_lookup = !self.ids.is_empty()
+            || self.key.is_some()
+            || self.endpoint.is_some()
+            || self.condition.is_some();
         self.state.unwrap_or(if self.partition.is_some() {
             StateFilter::Skipped
         } else if is_lookup {
@@ -326,9 +333,20 @@ impl RowQuery {
     }
 
     /// Returns `false` for ids and for dead letters, whose lists are always complete because
-    /// operators act on them.
+    /// operators act on them, and for an endpoint, whose rows are few enough to examine.
     pub fn may_stop_early(&self) -> bool {
-        self.ids.is_empty() && self.state() != StateFilter::Dead
+        self.ids.is_empty() && self.endpoint.is_none() && self.state() != StateFilter::Dead
+    }
+
+    /// Returns the range of ids that the filter's endpoint has in `outbox`. It is empty unless that
+    /// is a fan-out outbox.
+    pub fn endpoint_ids(&self, outbox: &str) -> Option<Range<String>> {
+        let ids = delivery_ids(self.endpoint.as_deref()?);
+        Some(if is_fanout(outbox) {
+            ids
+        } else {
+            Range::default()
+        })
     }
 
     /// Returns `true` if the filter selects by sink, event name or reason.
@@ -363,7 +381,10 @@ impl RowQuery {
         }
 
         let has_partition = |skipped: &SkippedDelivery| skipped.partition == self.partition;
-        let is_selected = self.lane.is_none_or(|lane| row.lane == Some(lane.into()))
+        let endpoint_ids = self.endpoint_ids(&matched.outbox);
+        let is_selected = endpoint_ids
+            .is_none_or(|ids| ids.contains(&matched.stored.id.to_string()))
+            && self.lane.is_none_or(|lane| row.lane == Some(lane.into()))
             && (self.partition.is_none() || row.skipped.iter().any(has_partition))
             && self.has_state(&matched, routes);
         is_selected.then_some(matched)

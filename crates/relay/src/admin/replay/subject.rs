@@ -66,6 +66,10 @@ pub fn describe_selection(
         events.map(|events| format!("for event {events}")),
         filter.sink.as_ref().map(|sink| format!("to sink {sink}")),
         outbox.map(|outbox| format!("in outbox {outbox}")),
+        filter
+            .endpoint
+            .as_ref()
+            .map(|id| format!("for endpoint {id}")),
         filter.lane.map(|lane| format!("in lane {lane}")),
         filter.since.map(|time| format!("since {time}")),
         filter.until.map(|time| format!("from before {time}")),

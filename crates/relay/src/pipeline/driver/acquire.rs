@@ -15,6 +15,10 @@ use tokio::time::Instant;
 
 use super::{BatchSlot, Driver, Load, Partition, WHOLE_SINK};
 
+/// Under a limit for all partitions, one gets a further call only while this many are free for each
+/// that it has. Slow partitions then get fewer each, the more of them there are.
+const FREE_PER_CALL: usize = 4;
+
 /// Why no batch can be sent now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Blocked {
@@ -75,10 +79,20 @@ impl Driver {
         if capacity == 0 || partition.concurrency.in_flight() >= ceiling {
             return Err(Blocked::Busy);
         }
-        // Calls to a named partition and probes of a failing event are more likely to hang, so
-        // together they get only half of the whole sink's limit.
-        let is_isolated = name != WHOLE_SINK || partition.failing_event(first).is_some();
-        if shares_limit && !state.calls.admits(is_isolated, ceiling) {
+        let (is_isolated, is_admitted) = if let Some(total) = self.limits.total_concurrency {
+            let is_probe = partition.is_failing();
+            let own = partition.concurrency.in_flight();
+            let is_admitted =
+                state.calls.admits(is_probe, total) && state.calls.is_fair(own, total);
+            (is_probe, is_admitted)
+        } else {
+            let is_isolated = name != WHOLE_SINK || partition.failing_event(first).is_some();
+            (
+                is_isolated,
+                !shares_limit || state.calls.admits(is_isolated, ceiling),
+            )
+        };
+        if !is_admitted {
             return Err(Blocked::Busy);
         }
 
@@ -200,8 +214,8 @@ impl Driver {
 #[derive(Default)]
 pub(super) struct Calls {
     total: usize,
-    /// Those to a named partition, and the probes of failing events. If they share the concurrency
-    /// limit of the whole sink, they get half of it, because they are likely to hang.
+    /// Those that are likely to hang, and so get half of a shared limit: probes, and the calls to
+    /// a partition that was split off the whole sink.
     isolated: usize,
 }
 
@@ -209,6 +223,11 @@ impl Calls {
     /// Returns `true` if the concurrency limit of the whole sink, `ceiling`, admits another call.
     fn admits(&self, is_isolated: bool, ceiling: usize) -> bool {
         self.total < ceiling && (!is_isolated || self.isolated < ceiling.div_ceil(2))
+    }
+
+    /// Returns `true` if a partition with `own` calls in flight leaves enough room for others.
+    fn is_fair(&self, own: usize, ceiling: usize) -> bool {
+        own * FREE_PER_CALL < ceiling.saturating_sub(self.total)
     }
 
     pub(super) fn begin(&mut self, is_isolated: bool) {

@@ -75,7 +75,7 @@ impl Driver {
         }
 
         let is_isolated = false;
-        state.calls.begin(is_isolated, now);
+        state.calls.begin(is_isolated);
         let partition = state.partitions.entry(message.partition());
         Ok(BatchSlot {
             driver: self,

@@ -40,7 +40,11 @@ pub(crate) struct EventId(u64);
 
 impl EventId {
     pub(super) fn of(message: &Message) -> Self {
-        let name = (message.tenant(), message.component(), message.label());
+        let name = (
+            message.database_tenant(),
+            message.component(),
+            message.label(),
+        );
         Self(hash_of(name))
     }
 }

@@ -22,8 +22,13 @@ use tokio::time::Instant;
 
 use super::{WHOLE_SINK, call::SendResult, partition::Partition};
 
-/// From this many partitions, idle ones are evicted. One that returns starts with a closed breaker.
+/// From this many partitions, the healthy ones that are idle are evicted.
 const MAX_PARTITIONS: usize = 1024;
+
+/// From this many, failing ones are evicted too. One that returns starts with a closed breaker.
+const MAX_FAILING_PARTITIONS: usize = 16_384;
+
+const EVICTED_AT_ONCE: usize = MAX_PARTITIONS / 4;
 
 /// The most failing partitions that are reported by name.
 const MAX_ISSUES: usize = 100;
@@ -36,6 +41,8 @@ pub(super) struct Partitions {
     max_backoff: Duration,
     /// Only the first [`MAX_PARTITIONS`] get metrics, because a time series cannot be removed.
     created: usize,
+    /// The number of partitions at which the next eviction happens.
+    evict_at: usize,
     /// Whether the sink's destination is a template that reads more than the event's name.
     names_quote_events: bool,
 }
@@ -56,6 +63,7 @@ impl Partitions {
             timeout,
             max_backoff,
             created: 0,
+            evict_at: MAX_PARTITIONS,
             names_quote_events: destination.is_some_and(|it| !it.depends_only_on_name()),
         }
     }
@@ -66,7 +74,7 @@ impl Partitions {
 
     /// Returns the partition `name`, creating it if necessary.
     pub(super) fn entry(&mut self, name: &str) -> &mut Partition {
-        if self.by_name.len() >= MAX_PARTITIONS && !self.by_name.contains_key(name) {
+        if self.by_name.len() >= self.evict_at && !self.by_name.contains_key(name) {
             self.evict();
         }
 
@@ -75,7 +83,8 @@ impl Partitions {
                 Partition::new(&self.limits, self.timeout, self.max_backoff, Instant::now());
 
             self.created += 1;
-            new.has_metrics = self.created <= MAX_PARTITIONS;
+            new.has_metrics =
+                self.created <= MAX_PARTITIONS && self.limits.total_concurrency.is_none();
             if new.has_metrics {
                 new.label = PartitionLabel::new(name, self.names_quote_events);
                 metrics::set_concurrency_limit(&self.sink, &new.label, new.concurrency.limit());
@@ -84,25 +93,29 @@ impl Partitions {
         })
     }
 
-    /// Evicts a quarter of the partitions: the healthy ones first, and those idle for longest.
+    /// Evicts some partitions: the healthy ones first, and those idle for longest.
     fn evict(&mut self) {
+        let is_full = self.by_name.len() >= MAX_FAILING_PARTITIONS;
         let mut idle: Vec<_> = self
             .by_name
             .iter()
             .filter(|(name, partition)| {
-                *name != WHOLE_SINK && partition.concurrency.in_flight() == 0
+                *name != WHOLE_SINK
+                    && partition.concurrency.in_flight() == 0
+                    && (is_full || !partition.is_failing())
             })
             .map(|(name, partition)| (partition.is_failing(), partition.progress_at, name.clone()))
             .collect();
         idle.sort_unstable();
 
-        for (_, _, name) in idle.into_iter().take(MAX_PARTITIONS / 4) {
+        for (_, _, name) in idle.into_iter().take(EVICTED_AT_ONCE) {
             if let Some(partition) = self.by_name.remove(&name)
                 && partition.has_metrics
             {
                 metrics::set_circuit_open(&self.sink, &partition.label, false);
             }
         }
+        self.evict_at = MAX_PARTITIONS.max(self.by_name.len() + EVICTED_AT_ONCE);
     }
 
     /// Records whether the partitions of `batch` may share the next one.
@@ -194,6 +207,19 @@ mod tests {
 
         assert!(partitions.get("busy").is_some() && partitions.get("failing").is_some());
         assert!(!partitions.entry("late").has_metrics);
+    }
+
+    #[test]
+    fn thousands_of_partitions_keep_their_breakers() {
+        let second = Duration::from_secs(1);
+        let format = Format::default();
+        let mut partitions = Partitions::new("sink", &format, Limits::default(), second, second);
+
+        for index in 0..5000 {
+            let partition = partitions.entry(&index.to_string());
+            partition.open(&"refused".into(), None, Instant::now());
+        }
+        assert_eq!(partitions.by_name.len(), 5000);
     }
 
     #[test]

@@ -347,16 +347,25 @@ impl SinkHandle {
         let update = to_update(outcome, waits_in, attempt, &worker.options.retry);
         if let Some(DeliveryUpdate::Dead { error, .. }) = &update {
             self.metrics.dead_lettered.increment(1);
-            tracing::error!(
-                tenant,
-                %row,
-                sink,
-                label = event_name,
-                attempts = attempt.attempts + 1,
-                reason = &**error,
-                "message dead-lettered; fix the cause, then run `{}`",
-                CliCommand::new("replay").arg(row.0).tenant(tenant)
-            );
+            let log = |count: Option<u64>| {
+                tracing::error!(
+                    tenant,
+                    %row,
+                    sink,
+                    label = event_name,
+                    attempts = attempt.attempts + 1,
+                    reason = &**error,
+                    count,
+                    "message dead-lettered; fix the cause, then run `{}`",
+                    CliCommand::new("replay").arg(row.0).tenant(tenant)
+                );
+            };
+            // A customer who has disabled an endpoint must not be able to flood the log.
+            if worker.driver.limits.total_concurrency.is_some() {
+                lock(&worker.log_throttle).log_similar(error, |count| log(Some(count)));
+            } else {
+                log(None);
+            }
         }
         update
     }

@@ -1,0 +1,77 @@
+//! The deliveries of one endpoint, for its application and for an operator.
+
+use serde_json::Value;
+use test_support::{Fixture, store_test};
+
+use super::{Console, WRITE_TOKEN, http::Client};
+
+/// Returns a console whose endpoints `a` and `b` have `count` dead letters each.
+async fn with_dead_letters(count: usize) -> Console {
+    let shop = Fixture::empty().await.with_endpoints("");
+    let console = Console::start(shop.init().await).await;
+    for id in ["a", "b"] {
+        let mut endpoint = console.endpoint(id, "acme");
+        endpoint.is_enabled = false;
+        console.save_endpoint(&endpoint).await;
+    }
+    console.emit_for("acme", "placed", count).await;
+    console.fanout().wait_dead(2 * count).await;
+
+    for id in ["a", "b"] {
+        console.save_endpoint(&console.endpoint(id, "acme")).await;
+    }
+    console
+}
+
+#[store_test(mongodb, postgres)]
+async fn operator_replays_what_one_endpoint_has_missed() {
+    let console = with_dead_letters(2).await;
+    let browser = console.sign_in(WRITE_TOKEN).await;
+    browser.open(&console.page("/rows?state=dead")).await;
+    browser.fill("endpoint", "a").await;
+    browser.click("Search").await;
+    browser.wait_for("the endpoint is turned off").await;
+    assert_eq!(browser.row_ids().await.len(), 2);
+
+    browser
+        .open(&console.page("/review?action=replay&endpoint=a"))
+        .await;
+    browser.wait_for("endpoint a").await;
+    browser.click("Replay 2").await;
+    browser.wait_for("2 delivered").await;
+    assert_eq!(
+        (console.received("a").len(), console.received("b").len()),
+        (2, 0)
+    );
+}
+
+#[store_test(mongodb, postgres, sqlite)]
+async fn application_pages_through_an_endpoint_and_redelivers_one_row() {
+    let console = with_dead_letters(130).await;
+    let first = console.json("/api/rows?endpoint=a").await;
+    let next = first["next"].as_str().unwrap();
+    let second = console
+        .json(&format!("/api/rows?endpoint=a&after={next}"))
+        .await;
+    assert_eq!(second["next"], Value::Null);
+
+    let rows = [&first, &second]
+        .map(|page| page["rows"].as_array().unwrap().clone())
+        .concat();
+    let ids: Vec<_> = rows.iter().map(|row| row["id"].as_str().unwrap()).collect();
+    assert_eq!(ids, console.list_ids("--endpoint a --newest").await);
+    assert_eq!(ids.len(), 130);
+
+    let client = Client::bearer(&console, WRITE_TOKEN);
+    for endpoint in ["b", "a"] {
+        let form = format!("action=replay&endpoint={endpoint}&id={}", ids[0]);
+        client.post("/api/actions", &form).await;
+    }
+    console.wait_distinct("a", 1).await;
+    console.fanout().wait_dead(259).await;
+    assert_eq!(console.received("b").len(), 0);
+
+    for path in ["/api/rows?endpoint=", "/api/rows?endpoint=a&endpoint=b"] {
+        assert_eq!(client.get(path).await.status, 400, "{path}");
+    }
+}

@@ -1,0 +1,117 @@
+//! Setting endpoints up, and listing and replaying their deliveries.
+
+use bson::doc;
+use test_support::{Fixture, Reply, store_test};
+
+use super::{answer, register, shop};
+
+#[store_test(mongodb, sql, every_store)]
+async fn deliveries_are_listed_and_replayed_by_endpoint() {
+    let shop = shop("max_attempts = 1").await;
+    for id in ["a", "ab", "a:b"] {
+        register(&shop, id, "acme").await;
+    }
+    let _sidecar = shop.start().ready().await;
+    let first = shop.emit_for("acme", "placed", 2).await;
+    shop.wait_listed("--endpoint a --state delivered", 2).await;
+    answer(&shop, "a", Reply::status(500));
+    shop.emit_for("acme", "paid", 1).await;
+    shop.fanout().wait_dead(1).await;
+    shop.wait_listed("--endpoint a:b --state delivered", 3)
+        .await;
+
+    let own = shop.list_ids("--endpoint a").await;
+    assert_eq!(own.len(), 3);
+    assert_eq!(shop.list_ids("--endpoint a --newest").await[0], own[2]);
+    assert_eq!(
+        shop.list_ids("--endpoint a --state dead --event paid")
+            .await,
+        own[2..]
+    );
+    assert!(shop.list("--endpoint ab --state dead").await.is_empty());
+    assert!(
+        shop.list(&format!("--endpoint ab {}", own[0]))
+            .await
+            .is_empty()
+    );
+
+    shop.hook.respond_with(|_| Reply::status(204));
+    let foreign = shop
+        .try_run(&format!("replay --endpoint ab {}", own[0]))
+        .await;
+    assert_ne!(foreign.code, Some(0), "{foreign:#?}");
+    shop.run(&format!("replay --endpoint a {}", own[0])).await;
+
+    let again = shop.requests("a").pop().unwrap();
+    assert_eq!(again.header("toa-delivery"), "replay");
+    assert!(
+        first
+            .iter()
+            .any(|id| again.header("webhook-id").ends_with(id))
+    );
+    assert_eq!(
+        (shop.received("a").len(), shop.received("ab").len()),
+        (3, 3)
+    );
+}
+
+#[store_test(mongodb, postgres)]
+async fn replay_of_an_event_reaches_the_endpoints_of_today() {
+    let shop = shop("").await;
+    let _sidecar = shop.start().ready().await;
+    let ids = shop.emit_for("acme", "placed", 1).await;
+    shop.wait_published().await;
+
+    register(&shop, "late", "acme").await;
+    shop.run(&format!("replay {}", ids[0])).await;
+    shop.wait_received("late", &ids).await;
+}
+
+#[store_test(sql, every_store)]
+async fn printed_statements_create_the_tables() {
+    let shop = Fixture::empty().await.with_endpoints("");
+    let printed = shop.run("init --print --json orders_outbox").await.json();
+    for statement in printed[0]["statements"].as_array().unwrap() {
+        shop.execute(statement.as_str().unwrap()).await;
+    }
+    register(&shop, "a", "acme").await;
+
+    let _sidecar = shop.start().ready().await;
+    shop.wait_received("a", &shop.emit_for("acme", "placed", 1).await)
+        .await;
+}
+
+#[store_test(postgres, sqlite)]
+async fn events_wait_for_the_tables() {
+    let shop = Fixture::new().await.with_endpoints("");
+    let sidecar = shop.start().ready().await;
+    shop.emit_for("acme", "placed", 1).await;
+    sidecar.wait_for_log("run `toa-outbox init`").await;
+    assert_eq!(shop.unpublished().await, 1);
+
+    shop.run(&["init", &shop.outbox]).await;
+    shop.wait_published().await;
+}
+
+/// The other relay may be a replica from before the sink, or that of another team.
+#[store_test(mongodb, postgres)]
+async fn relay_without_the_sink_leaves_its_rows_alone() {
+    let shop = shop("").await;
+    register(&shop, "a", "acme").await;
+    answer(&shop, "a", Reply::status(503));
+    let sidecar = shop.start().ready().await;
+    shop.emit_for("acme", "placed", 1).await;
+    shop.wait_published().await;
+    sidecar.stop().await;
+
+    let _other = shop.start_with(&shop.sink("all", "")).ready().await;
+    shop.wait_received("all", &shop.emit_for("acme", "placed", 1).await)
+        .await;
+    assert_eq!(shop.received("all").len(), 1);
+    let fanout = shop.fanout();
+    assert_eq!(
+        fanout.store.count(&fanout.outbox, doc! {}, "1 = 1").await,
+        1
+    );
+    assert_eq!(fanout.unpublished().await, 1);
+}
