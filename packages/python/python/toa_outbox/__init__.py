@@ -4,6 +4,8 @@
 delivers them. `Inbox` deduplicates received messages. Both need `toa-outbox[mongodb]`. For
 PostgreSQL, MySQL and SQLite, see `toa_outbox.sql` and `toa_outbox.django`.
 
+`Endpoints` stores the webhooks that customers register, and exists in all three modules.
+
 On every database, `verify` checks webhook signatures, and `emitted` and `reset` help with tests.
 """
 
@@ -12,20 +14,24 @@ from typing import TYPE_CHECKING
 
 from .arguments import IdTaken
 from .cancellation import Cancellation
+from .endpoint import Endpoint, new_secret
 from .identity import MissingId
 from .private_parts import SUPPORTED as _SUPPORTED
 from .testing import emitted, reset, reset_async
 from .webhooks import InvalidSignature, verify
 
 if TYPE_CHECKING:
+    from .endpoints import AsyncEndpoints, Endpoints
     from .inbox import AsyncInbox, Inbox
     from .outbox import AsyncOutbox, Outbox
     from .rows import EventId
 else:
     # These are imported on first use, so that the rest of the package works without pymongo.
     _MONGODB_EXPORTS = {
+        "AsyncEndpoints": ".endpoints",
         "AsyncInbox": ".inbox",
         "AsyncOutbox": ".outbox",
+        "Endpoints": ".endpoints",
         "EventId": ".rows",
         "Inbox": ".inbox",
         "Outbox": ".outbox",
@@ -50,9 +56,12 @@ else:
 
 
 __all__ = [
+    "AsyncEndpoints",
     "AsyncInbox",
     "AsyncOutbox",
     "Cancellation",
+    "Endpoint",
+    "Endpoints",
     "EventId",
     "IdTaken",
     "Inbox",
@@ -60,6 +69,7 @@ __all__ = [
     "MissingId",
     "Outbox",
     "emitted",
+    "new_secret",
     "reset",
     "reset_async",
     "verify",

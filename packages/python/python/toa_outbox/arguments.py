@@ -21,7 +21,10 @@ MISSING: Any = type("Missing", (), {"__repr__": lambda self: "missing"})()
 
 
 class IdTaken(ValueError):
-    """A different event already has this id. Nothing was written, so the transaction can continue."""
+    """A different event, or another tenant's endpoint, already has this id.
+
+    Nothing was written, so the transaction can continue.
+    """
 
 
 def id_taken(row_id: object, outbox: str) -> IdTaken:
@@ -75,7 +78,7 @@ def with_trace(headers: Document | None) -> Document:
     """Returns `headers` with the current trace context added."""
     headers = {} if headers is None else headers
     if not isinstance(headers, Mapping):
-        raise invalid_argument(f'headers must be a document such as {{"tenant": "t1"}}, but is {describe(headers)}.')
+        raise invalid_argument(f'headers must be a document such as {{"region": "eu"}}, but is {describe(headers)}.')
 
     trace: dict[str, Any] = {}
     if propagate:

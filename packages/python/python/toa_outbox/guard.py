@@ -25,18 +25,19 @@ class TransactionGuard(Mapping[str, Any]):
     transaction, so a command that passes the check has the right one.
     """
 
-    def __init__(self, session: Any, method: str) -> None:
+    def __init__(self, session: Any, method: str, subject: str = "event") -> None:
         if getattr(session, "has_ended", False):
-            raise _transaction_has_ended(method)
+            raise _transaction_has_ended(method, subject)
         if not getattr(session, "in_transaction", False):
             raise InvalidOperation(
-                f"Cannot {method} event: the first argument must be a session in a transaction. "
+                f"Cannot {method} {subject}: the first argument must be a session in a transaction. "
                 f"Call {method} inside session.with_transaction and pass that session."
             )
 
         self._transaction = _current_transaction(session)
         self._session = session
         self._method = method
+        self._subject = subject
         self._is_armed = True
 
     def __enter__(self) -> TransactionGuard:
@@ -54,7 +55,7 @@ class TransactionGuard(Mapping[str, Any]):
 
     def _check(self) -> None:
         if not self._session.in_transaction or _current_transaction(self._session) is not self._transaction:
-            raise _transaction_has_ended(self._method)
+            raise _transaction_has_ended(self._method, self._subject)
 
     def __iter__(self) -> Iterator[str]:
         if self._is_armed:
@@ -68,9 +69,10 @@ class TransactionGuard(Mapping[str, Any]):
         raise KeyError(name)
 
 
-def _transaction_has_ended(method: str) -> InvalidOperation:
+def _transaction_has_ended(method: str, subject: str) -> InvalidOperation:
     return InvalidOperation(
-        f"Cannot {method} event: its transaction has ended. Wait for {method} before the transaction commits or aborts."
+        f"Cannot {method} {subject}: its transaction has ended. "
+        f"Wait for {method} before the transaction commits or aborts."
     )
 
 

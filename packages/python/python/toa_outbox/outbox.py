@@ -23,7 +23,7 @@ from .attempts import T, require_no_attempt, run_transaction, run_transaction_as
 from .cancellation import DEFAULT_LIMIT_SECONDS, LIMIT_PARAMETER, Cancellation, deletions
 from .guard import TransactionGuard, require_transaction_identity, require_transaction_identity_async
 from .ids import uuid7
-from .rows import LOSSLESS, EventId, build_event, build_row, encode_id, ordering_key, require_same_event
+from .rows import LOSSLESS, EventId, Tenant, build_event, build_row, encode_id, ordering_key, require_same_event
 from .transactions import is_unauthorized, require_async, require_sync, require_transactions
 
 _NAMESPACE_EXISTS = 48
@@ -122,6 +122,7 @@ class Outbox:
         *,
         content_type: str | None = None,
         key: Any = None,
+        tenant: Tenant | None = None,
         headers: Document | None = None,
         id: EventId | None = None,
         not_before: datetime | None = None,
@@ -134,6 +135,7 @@ class Outbox:
         *,
         before: Document | None,
         after: Document,
+        tenant: Tenant | None = None,
         headers: Document | None = None,
         id: EventId | None = None,
         not_before: datetime | None = None,
@@ -149,6 +151,7 @@ class Outbox:
         key: Any = None,
         before: Document | None = MISSING,
         after: Document = MISSING,
+        tenant: Tenant | None = None,
         headers: Document | None = None,
         id: EventId | None = None,
         not_before: datetime | None = None,
@@ -169,6 +172,10 @@ class Outbox:
         With a `content_type`, such as "application/x-protobuf", the payload of a named event must be
         `bytes`, a `bytearray` or a `memoryview`. It is delivered byte for byte.
 
+        `tenant` names the customer whose endpoints get the event, in the header `toa-tenant`. It is 1
+        to 63 bytes, without surrounding whitespace, control characters, `/`, `*`, `,` or quotes. An
+        integer, UUID or ObjectId stands for its string form.
+
         `headers` (strings, numbers and booleans) are attached to every message published for the
         event. If OpenTelemetry is installed, the current trace context is added. Explicit headers
         take precedence.
@@ -178,7 +185,7 @@ class Outbox:
 
         `id` (a string of 1 to 255 bytes, a UUID or an ObjectId) makes the call idempotent: while the
         outbox retains a row with that id and the same event, nothing is written. The comparison
-        ignores headers, `not_before` and field order. The default is a new UUIDv7.
+        ignores `tenant`, headers, `not_before` and field order. The default is a new UUIDv7.
 
         `not_before` (an aware datetime, truncated to milliseconds) schedules the event: no sink
         receives it earlier, and `cancel` can delete it. Scheduled events are unordered, even if the
@@ -196,7 +203,7 @@ class Outbox:
         codec = self.rows.codec_options
         row_id = uuid7() if id is None else id
         event = build_event(name, payload, content_type, key, before, after, codec)
-        row = build_row(row_id, event, headers, not_before, codec)
+        row = build_row(row_id, event, tenant, headers, not_before, codec)
 
         with TransactionGuard(session, "emit") as guard:
             if id is not None:
@@ -315,6 +322,7 @@ class AsyncOutbox:
         *,
         content_type: str | None = None,
         key: Any = None,
+        tenant: Tenant | None = None,
         headers: Document | None = None,
         id: EventId | None = None,
         not_before: datetime | None = None,
@@ -327,6 +335,7 @@ class AsyncOutbox:
         *,
         before: Document | None,
         after: Document,
+        tenant: Tenant | None = None,
         headers: Document | None = None,
         id: EventId | None = None,
         not_before: datetime | None = None,
@@ -342,6 +351,7 @@ class AsyncOutbox:
         key: Any = None,
         before: Document | None = MISSING,
         after: Document = MISSING,
+        tenant: Tenant | None = None,
         headers: Document | None = None,
         id: EventId | None = None,
         not_before: datetime | None = None,
@@ -350,7 +360,7 @@ class AsyncOutbox:
         codec = self.rows.codec_options
         row_id = uuid7() if id is None else id
         event = build_event(name, payload, content_type, key, before, after, codec)
-        row = build_row(row_id, event, headers, not_before, codec)
+        row = build_row(row_id, event, tenant, headers, not_before, codec)
 
         with TransactionGuard(session, "emit") as guard:
             if id is not None:

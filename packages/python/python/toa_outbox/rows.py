@@ -30,8 +30,10 @@ from .arguments import (
     with_trace,
 )
 from .bson_values import to_bson
+from .tenants import with_tenant
 
 EventId = Union[str, UUID, ObjectId]
+Tenant = Union[str, int, UUID, ObjectId]
 
 _LANES = 128
 _MAX_ID_BYTES = 255
@@ -98,7 +100,12 @@ def _build_change(before: Any, after: Any) -> Document:
 
 
 def build_row(
-    row_id: EventId, event: Document, headers: Document | None, not_before: datetime | None, codec: CodecOptions[Any]
+    row_id: EventId,
+    event: Document,
+    tenant: Tenant | None,
+    headers: Document | None,
+    not_before: datetime | None,
+    codec: CodecOptions[Any],
 ) -> dict[str, Any]:
     """Returns a row without a sequence number.
 
@@ -112,7 +119,7 @@ def build_row(
         "event": RawBSONDocument(bson.encode(event, codec_options=codec)),
     }
 
-    headers = with_trace(headers)
+    headers = with_tenant(with_trace(headers), tenant)
     if headers:
         row["headers"] = RawBSONDocument(bson.encode(to_bson(headers, "headers", codec), codec_options=codec))
 

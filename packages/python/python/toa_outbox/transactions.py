@@ -1,4 +1,4 @@
-"""Startup checks shared by `Outbox` and `Inbox`."""
+"""Startup checks shared by `Outbox`, `Inbox` and `Endpoints`."""
 
 from collections.abc import Mapping
 from typing import Any

@@ -9,7 +9,7 @@ import time
 from collections.abc import Mapping
 from typing import Any
 
-_SECRET_PREFIX = "whsec_"
+SECRET_PREFIX = "whsec_"
 _TOLERANCE_SECONDS = 5 * 60
 
 # The signature does not cover these headers, but it covers `webhook-id`, which joins them.
@@ -90,11 +90,11 @@ def _decode_secret(secret: str) -> bytes:
     # An unset environment variable yields None, and a file ends with a newline.
     secret = (secret or "").strip()
     malformed = ValueError("Invalid webhook secret: expected whsec_ followed by base64.")
-    if secret and not secret.startswith(_SECRET_PREFIX):
+    if secret and not secret.startswith(SECRET_PREFIX):
         raise malformed
 
     try:
-        key = base64.b64decode(secret[len(_SECRET_PREFIX) :], validate=True)
+        key = base64.b64decode(secret[len(SECRET_PREFIX) :], validate=True)
     except binascii.Error:
         raise malformed from None
 

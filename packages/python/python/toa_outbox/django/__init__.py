@@ -22,9 +22,23 @@ from django.db import DEFAULT_DB_ALIAS, connections
 
 from .. import sql, testing
 from ..arguments import Document
-from ..sql import Cancellation, IdTaken, MissingId
+from ..endpoint import DEFAULT_NAME
+from ..sql import Cancellation, Endpoint, IdTaken, MissingId, new_secret
 
-__all__ = ["Cancellation", "IdTaken", "MissingId", "cancel", "claim", "emit", "emitted", "prune", "reset"]
+__all__ = [
+    "Cancellation",
+    "Endpoint",
+    "Endpoints",
+    "IdTaken",
+    "MissingId",
+    "cancel",
+    "claim",
+    "emit",
+    "emitted",
+    "new_secret",
+    "prune",
+    "reset",
+]
 
 
 def emit(
@@ -33,6 +47,7 @@ def emit(
     *,
     content_type: str | None = None,
     key: str | int | UUID | None = None,
+    tenant: str | int | UUID | None = None,
     headers: Document | None = None,
     id: str | UUID | None = None,
     not_before: datetime | None = None,
@@ -51,6 +66,7 @@ def emit(
         payload,
         content_type=content_type,
         key=key,
+        tenant=tenant,
         headers=headers,
         id=id,
         not_before=not_before,
@@ -80,6 +96,30 @@ def prune(*, keep_days: float = 30, table: str = "inbox", using: str | None = No
     """Deletes the inbox records older than `keep_days`, and returns their number."""
     connection = _connection(using)
     return sql.Inbox.open(connection, table=table).prune(connection, keep_days=keep_days)
+
+
+class Endpoints:
+    """The webhooks that customers register. See `toa_outbox.sql.Endpoints`."""
+
+    def __init__(self, table: str = DEFAULT_NAME, *, using: str | None = None) -> None:
+        self._endpoints = sql.Endpoints(table)
+        self._using = using
+
+    def save(self, endpoint: Endpoint) -> None:
+        """Creates or updates the endpoint in the current `atomic` block."""
+        self._endpoints.save(_connection(self._using), endpoint)
+
+    def delete(self, id: str, *, tenant: str) -> bool:
+        """Deletes the tenant's endpoint in the current `atomic` block. Returns False if there is none."""
+        return self._endpoints.delete(_connection(self._using), id, tenant=tenant)
+
+    def get(self, id: str, *, tenant: str) -> Endpoint | None:
+        """Returns the tenant's endpoint, or None if there is none."""
+        return self._endpoints.get(_connection(self._using), id, tenant=tenant)
+
+    def list(self, *, tenant: str) -> list[Endpoint]:
+        """Returns the tenant's endpoints, sorted by id."""
+        return self._endpoints.list(_connection(self._using), tenant=tenant)
 
 
 def emitted(*, table: str = "outbox", using: str | None = None) -> testing.emitted:

@@ -148,13 +148,13 @@ class Table:
             condition = _MAY_BE_NEW.format(table=self.quoted)
             values.append(row[unique])
         on_conflict = f" ON CONFLICT ({unique}) DO NOTHING" if unique else ""
-        return await self._write_marked(f"{insert} SELECT {marks} WHERE {condition}", values, on_conflict)
+        return await self.write_marked(f"{insert} SELECT {marks} WHERE {condition}", values, on_conflict)
 
     async def delete(self, condition: str, *values: object) -> bool:
         """Returns True if a row matched."""
-        return await self._write_marked(f"DELETE FROM {self.quoted} WHERE {condition}", values)
+        return await self.write_marked(f"DELETE FROM {self.quoted} WHERE {condition}", values)
 
-    async def _write_marked(self, statement: str, values: Sequence[object], suffix: str = "") -> bool:
+    async def write_marked(self, statement: str, values: Sequence[object], suffix: str = "") -> bool:
         """Runs a statement that ends in a WHERE clause, if the call's transaction is still open."""
         if self.dialect != "postgres":
             return await self.write(statement + suffix, *values) > 0

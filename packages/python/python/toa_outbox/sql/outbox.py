@@ -25,6 +25,7 @@ def emit(
     *,
     content_type: str | None = None,
     key: str | int | UUID | None = None,
+    tenant: str | int | UUID | None = None,
     headers: Document | None = None,
     id: str | UUID | None = None,
     not_before: datetime | None = None,
@@ -41,6 +42,8 @@ def emit(
             a `bytearray` or a `memoryview`. Together with the headers, at most 16 MiB.
         content_type: The media type of a binary payload, such as "application/x-protobuf".
         key: The id of the entity, and the ordering key if the table is ordered. Stored as a string.
+        tenant: The customer whose endpoints get the event, stored in the header `toa-tenant`. 1 to
+            63 bytes, without surrounding whitespace, control characters, `/`, `*`, `,` or quotes.
         headers: Attached to every message, along with the current OpenTelemetry trace context.
         id: Makes the call idempotent: while the outbox retains a row with this id and the same
             name, key, payload and content type, nothing is written. Defaults to a new UUIDv7.
@@ -57,7 +60,7 @@ def emit(
         TypeError: `connection` is async or not supported, or an `await` is missing.
         ValueError: An argument is invalid. No statement was run.
     """
-    row = build_row(name, payload, content_type, key, headers, id, not_before, integrity)
+    row = build_row(name, payload, content_type, key, tenant, headers, id, not_before, integrity)
     return call(connection, _emit(table, row, has_own_id=id is not None), instead="emit_async")
 
 
@@ -68,6 +71,7 @@ def emit_async(
     *,
     content_type: str | None = None,
     key: str | int | UUID | None = None,
+    tenant: str | int | UUID | None = None,
     headers: Document | None = None,
     id: str | UUID | None = None,
     not_before: datetime | None = None,
@@ -79,7 +83,7 @@ def emit_async(
     The transaction must have begun. Otherwise, a task that outlived its transaction would begin a
     new one, which a later commit would publish.
     """
-    row = build_row(name, payload, content_type, key, headers, id, not_before, integrity)
+    row = build_row(name, payload, content_type, key, tenant, headers, id, not_before, integrity)
     operation = _emit(table, row, has_own_id=id is not None)
     return call_async(connection, operation, instead="emit", what=f"emit_async of event {name!r}")
 

@@ -19,6 +19,7 @@ from ..arguments import (
 )
 from ..ids import uuid7
 from ..payloads import is_storable, to_json
+from ..tenants import with_tenant
 from .database import to_bytes
 
 EPOCH = datetime.fromtimestamp(0, timezone.utc)
@@ -31,13 +32,14 @@ def build_row(
     payload: object,
     content_type: str | None,
     key: object,
+    tenant: object,
     headers: Document | None,
     event_id: object,
     not_before: datetime | None,
     integrity: bool,
 ) -> dict[str, Any]:
     """Returns the values to insert, by column. Raises `ValueError` for an invalid argument."""
-    headers = with_trace(headers)
+    headers = with_tenant(with_trace(headers), tenant)
 
     # The digest covers these columns in this order.
     row: dict[str, Any] = {

@@ -13,6 +13,7 @@ from pymongo import ReadPreference
 
 from ..inbox import AsyncInbox, Inbox
 from ..outbox import AsyncOutbox, Outbox
+from ..tenants import split_tenant
 
 
 class MongoStore:
@@ -63,8 +64,7 @@ def _to_event(row: Mapping[str, Any]) -> dict[str, Any]:
         fields["key"] = _to_text(key)
     if "contentType" in event:
         fields["content_type"] = event["contentType"]
-    if "headers" in row:
-        fields["headers"] = row["headers"]
+    fields.update(split_tenant(row.get("headers")))
 
     row_id = row["_id"].as_uuid() if isinstance(row["_id"], Binary) else row["_id"]
     if not isinstance(row_id, UUID) or row_id.version != 7:

@@ -13,6 +13,7 @@ from ..sql.adapters import adapt
 from ..sql.adapters.base import Adapter, Operation, T
 from ..sql.database import Table, quote, to_bytes
 from ..sql.rows import EPOCH
+from ..tenants import split_tenant
 
 # The pools by class name, each with the method that lends a connection, and whether it is async.
 _POOLS = {
@@ -130,7 +131,7 @@ def _to_event(not_before: int | None, payload_bytes: Any, *texts: Any) -> dict[s
         "payload": json.loads(payload) if payload_bytes is None else bytes(payload_bytes),
         "key": key,
         "content_type": content_type,
-        "headers": headers and json.loads(headers),
+        **split_tenant(json.loads(headers) if headers else None),
         "id": None if _UUID7.fullmatch(event_id) else event_id,
         "not_before": None if not_before is None else EPOCH + timedelta(milliseconds=not_before),
     }
