@@ -1,5 +1,5 @@
 import type { ClientSession, Collection, Db, Document, UUID } from 'mongodb'
-import type { Cancellation, EmittedEvent, EventId, InboxMessage, MessageHeaders } from './lib/types.js'
+import type { Cancellation, EmittedEvent, Endpoint, EndpointInput, EndpointKey, EventId, InboxMessage, MessageHeaders, Tenant } from './lib/types.js'
 
 export * from './lib/types.js'
 
@@ -19,11 +19,13 @@ export interface Session {
 
 /** The options that named events and entity changes share. */
 export interface EventOptions {
+  /** The customer whose endpoints get the event, stored in the header `toa-tenant`. */
+  tenant?: Tenant
   headers?: MessageHeaders
   /**
    * The event id. Defaults to a new UUIDv7. While the outbox retains the event, emitting it again
    * with this id writes nothing, and emitting a different event throws `IdTaken`. The comparison
-   * ignores `headers`, `notBefore` and field order.
+   * ignores `tenant`, `headers`, `notBefore` and field order.
    */
   id?: EventId
   /**
@@ -154,6 +156,40 @@ export class Inbox<S = ClientSession> {
    * @throws TypeError if `work` does not return a promise. The transaction is aborted.
    */
   once(consumer: string, message: InboxMessage | undefined, work: (session: S) => PromiseLike<unknown>): Promise<boolean>
+}
+
+/** The webhooks that customers register. Every method is confined to one tenant. */
+export class Endpoints {
+  private constructor()
+
+  /** The collection, with one document per endpoint. */
+  readonly records: Collection
+
+  /**
+   * Opens the collection that the sink's `endpoints` names. Call this once at startup.
+   *
+   * @param options.collection Defaults to `webhook_endpoints`.
+   * @throws Error if MongoDB is a standalone server, which does not support transactions.
+   */
+  static open(db: Db | MongooseConnection<any>, options?: { collection?: string }): Promise<Endpoints>
+
+  /**
+   * Creates or updates the endpoint in the transaction. This also enables an endpoint that the relay
+   * has disabled. Other fields of its document are kept.
+   *
+   * @throws IdTaken if another tenant has this id.
+   * @throws TypeError if there is no transaction or the endpoint is invalid.
+   */
+  save(session: Session, endpoint: EndpointInput): Promise<void>
+
+  /** Deletes the tenant's endpoint in the transaction. Returns false if there is none. */
+  delete(session: Session, key: EndpointKey): Promise<boolean>
+
+  /** Returns the tenant's endpoint, or null if there is none. This needs no transaction. */
+  get(session: Session | null, key: EndpointKey): Promise<Endpoint | null>
+
+  /** Returns the tenant's endpoints, sorted by id. This needs no transaction. */
+  list(session: Session | null, filter: { tenant: Tenant }): Promise<Endpoint[]>
 }
 
 /**

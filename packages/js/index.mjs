@@ -1,1 +1,1 @@
-export { Outbox, IdTaken, Inbox, MissingId, verify, InvalidSignature, nestDeserializer, emitted, reset } from './index.js'
+export { Outbox, IdTaken, Inbox, MissingId, Endpoints, newSecret, verify, InvalidSignature, nestDeserializer, emitted, reset } from './index.js'

@@ -1,7 +1,7 @@
-import type { Cancellation, EmittedEvent, InboxMessage, MessageHeaders } from './lib/types.js'
+import type { Cancellation, EmittedEvent, Endpoint, EndpointInput, EndpointKey, InboxMessage, MessageHeaders, Tenant } from './lib/types.js'
 
-export { IdTaken, InvalidSignature, MissingId, nestDeserializer, verify } from './lib/types.js'
-export type { Cancellation, EmittedEvent, InboxMessage, MessageHeaders }
+export { IdTaken, InvalidSignature, MissingId, nestDeserializer, newSecret, verify } from './lib/types.js'
+export type { Cancellation, EmittedEvent, Endpoint, EndpointInput, EndpointKey, InboxMessage, MessageHeaders, Tenant }
 
 // These types are structural, so that you need only the types of the library that you use.
 
@@ -87,6 +87,8 @@ export interface Message {
   contentType?: string
   /** The id of the entity, and the ordering key if the table is ordered: 1 to 255 bytes or an integer. */
   key?: string | number | bigint | null
+  /** The customer whose endpoints get the event, stored in the header `toa-tenant`. */
+  tenant?: Tenant
   /** Attached to every message, along with the current OpenTelemetry trace context. */
   headers?: MessageHeaders
   /**
@@ -150,6 +152,37 @@ export class Inbox {
 
   /** Deletes the records older than `keepDays` (at least 1, default 30), and returns their number. */
   prune(db: Database, options?: { keepDays?: number }): Promise<number>
+}
+
+/** The webhooks that customers register. Every method is confined to one tenant. */
+export class Endpoints {
+  /**
+   * @param options.table The table that the sink's `endpoints` names, as `[schema.]table`. Defaults
+   * to `webhook_endpoints`. `toa-outbox init` creates it.
+   */
+  constructor(options?: { table?: string })
+
+  readonly table: string
+
+  /**
+   * Creates or updates the endpoint in the transaction. This also enables an endpoint that the relay
+   * has disabled. Other columns of its row are kept.
+   *
+   * @throws IdTaken if another tenant has this id.
+   * @throws TypeError if there is no transaction or the endpoint is invalid.
+   */
+  save(tx: Transaction, endpoint: EndpointInput): Promise<void>
+  save(tx: SyncTransaction, endpoint: EndpointInput): void
+
+  /** Deletes the tenant's endpoint in the transaction. Returns false if there is none. */
+  delete(tx: Transaction, key: EndpointKey): Promise<boolean>
+  delete(tx: SyncTransaction, key: EndpointKey): boolean
+
+  /** Returns the tenant's endpoint, or null if there is none. This needs no transaction. */
+  get(db: Database, key: EndpointKey): Promise<Endpoint | null>
+
+  /** Returns the tenant's endpoints, sorted by id. This needs no transaction. */
+  list(db: Database, filter: { tenant: Tenant }): Promise<Endpoint[]>
 }
 
 /**

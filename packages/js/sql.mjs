@@ -1,1 +1,1 @@
-export { emit, cancel, IdTaken, Inbox, MissingId, guard, verify, InvalidSignature, nestDeserializer, emitted, reset } from './sql.js'
+export { emit, cancel, IdTaken, Inbox, MissingId, Endpoints, newSecret, guard, verify, InvalidSignature, nestDeserializer, emitted, reset } from './sql.js'

@@ -46,7 +46,7 @@ function isBytes(value) {
 function validateHeaders(headers) {
   if (headers == null) return {}
   if (isDocument(headers)) return headers
-  throw invalidArgument(`headers must be a document such as { tenant: 't1' }, but is ${describe(headers)}`)
+  throw invalidArgument(`headers must be a document such as { region: 'eu' }, but is ${describe(headers)}`)
 }
 
 function validateId(id) {

@@ -16,9 +16,9 @@ const UNSUPPORTED = [59, 72, 115, 323, 8000]
 class IdTaken extends Error {
   name = 'IdTaken'
 
-  constructor(id) {
+  constructor(id, message) {
     const hint = 'Use another id, or cancel that event if it is scheduled'
-    super(`Cannot emit event: id ${id} is taken by a different event. ${hint}`)
+    super(message ?? `Cannot emit event: id ${id} is taken by a different event. ${hint}`)
     this.id = id
   }
 }

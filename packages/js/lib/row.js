@@ -17,6 +17,7 @@ const {
 } = require('./event')
 const { asDocumentLike } = require('./mongoose')
 const { simplify } = require('./payload')
+const { withTenant } = require('./tenant')
 const { withTrace } = require('./trace')
 const { uuid7 } = require('./uuid')
 
@@ -26,7 +27,7 @@ const LANES = 128
 const ENTITY_FIELDS = ['_id', '_version', '_deleted']
 
 /** Returns a row without a sequence number. */
-function buildRow({ headers, id, notBefore, ...content }, session, idField) {
+function buildRow({ tenant, headers, id, notBefore, ...content }, session, idField) {
   const isChange = content.before !== undefined || content.after !== undefined
   const due = notBefore == null ? 0 : validateNotBefore(notBefore).getTime()
   const row = {
@@ -37,7 +38,7 @@ function buildRow({ headers, id, notBefore, ...content }, session, idField) {
     event: isChange ? buildChange(content, session, idField) : buildNamedEvent(content, session),
   }
 
-  const allHeaders = simplify(withTrace(validateHeaders(headers)), 'headers', bsonFormat(session))
+  const allHeaders = simplify(withTenant(withTrace(validateHeaders(headers)), tenant), 'headers', bsonFormat(session))
   if (Object.keys(allHeaders).length) row.headers = allHeaders
   if (notBefore != null) row.notBefore = notBefore
   return row

@@ -2,6 +2,7 @@
 
 const { isUuid } = require('./bson')
 const { describe, formatKey, validateBinary } = require('./event')
+const { splitTenant } = require('./tenant')
 const { uuid7 } = require('./uuid')
 
 const PRIMARY = { readPreference: 'primary' }
@@ -26,7 +27,7 @@ async function emitted(outbox, work) {
 /** Converts a row to an `EmittedEvent`. Only the rows of an ordered outbox have a `key`. */
 function toEvent({ event, key, headers, notBefore }) {
   const result = 'name' in event ? toMessage(event) : toChange(event, key)
-  if (headers) result.headers = headers
+  if (headers) Object.assign(result, splitTenant(headers))
   if (notBefore) result.notBefore = notBefore
   return result
 }

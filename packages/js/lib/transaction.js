@@ -16,10 +16,10 @@ function forAttempt(session) {
 }
 
 /** Calls `work` with a view of `session` that ends together with its current transaction. */
-async function inTransaction(session, method, work) {
+async function inTransaction(session, method, work, subject = 'event') {
   if (!session?.inTransaction?.()) {
     throw new TypeError(
-      `Cannot ${method} event: the first argument must be a session in a transaction. ` +
+      `Cannot ${method} ${subject}: the first argument must be a session in a transaction. ` +
         `Call ${method} inside session.withTransaction, or connection.transaction with Mongoose, and pass that session`
     )
   }
@@ -38,7 +38,7 @@ async function inTransaction(session, method, work) {
 
     const hint = `Await ${method} before the transaction commits or aborts`
     // eslint-disable-next-line preserve-caught-error -- the view caused it; the session may be open
-    throw new TypeError(`Cannot ${method} event: its transaction has ended. ${hint}`)
+    throw new TypeError(`Cannot ${method} ${subject}: its transaction has ended. ${hint}`)
   }
 }
 

@@ -6,7 +6,10 @@ export type EventId = string | { _bsontype: 'Binary' | 'ObjectId' }
 /** The result of `cancel`. */
 export type Cancellation = 'cancelled' | 'may-be-delivered'
 
-/** The outbox has a different event with this id. Nothing was written, and the transaction can go on. */
+/**
+ * A different event, or another tenant's endpoint, has this id. Nothing was written, and the
+ * transaction can go on.
+ */
 export class IdTaken extends Error {
   readonly id: EventId
 }
@@ -24,12 +27,52 @@ export interface EmittedEvent<Payload = any> {
   key?: string
   /** The string form of the id, if the caller chose it. */
   id?: string
+  /** The string form of the tenant. */
+  tenant?: string
   headers?: MessageHeaders
   contentType?: string
   notBefore?: Date
   /** The state before an entity change, or null for an insert. */
   before?: Payload | null
 }
+
+/**
+ * A customer's name: 1 to 63 bytes, without surrounding whitespace, control characters, `/`, `*`,
+ * `,` or quotes. An integer, UUID or ObjectId stands for its string form.
+ */
+export type Tenant = EventId | number | bigint
+
+/** Identifies an endpoint, and the tenant that it must belong to. */
+export interface EndpointKey {
+  /** 1 to 255 bytes without control characters, unique among all tenants. Stored as a string. */
+  id: EventId | number | bigint
+  tenant: Tenant
+}
+
+/** A webhook that gets the events of one tenant. */
+export interface EndpointInput extends EndpointKey {
+  /** An http:// or https:// URL of up to 2,048 bytes, without credentials. */
+  url: string
+  /** 1 to 5 results of `newSecret`. A request has one signature for each. */
+  secrets: string | readonly string[]
+  /** 1 to 100 patterns of full event names, such as `shop.orders.*` or `*.placed`. Defaults to `*`. */
+  events?: string | readonly string[]
+  /** Defaults to true. */
+  enabled?: boolean
+}
+
+/** A stored endpoint. `console.log` omits its URL and secrets, but a copy or its JSON has them. */
+export interface Endpoint {
+  id: string
+  tenant: string
+  url: string
+  secrets: string[]
+  events: string[]
+  enabled: boolean
+}
+
+/** Returns a random signing secret: `whsec_` followed by 32 bytes in base64. */
+export function newSecret(): string
 
 type KafkaHeaders = { [header: string]: string | Uint8Array | (string | Uint8Array)[] | undefined }
 type NatsHeaders = { last(header: string): string }

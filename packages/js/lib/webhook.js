@@ -77,11 +77,16 @@ function decodeSecret(untrimmed) {
   const secret = untrimmed?.trim()
   if (!secret || secret === SECRET_PREFIX) throw new TypeError('The webhook secret is empty')
 
-  const text = secret.slice(SECRET_PREFIX.length)
-  const key = Buffer.from(text, 'base64')
-  if (secret.startsWith(SECRET_PREFIX) && key.toString('base64') === text) return key
+  const key = parseSecret(secret)
+  if (key) return key
 
   throw new TypeError(`Invalid webhook secret: expected ${SECRET_PREFIX} followed by base64`)
+}
+
+/** Returns the key of a secret that is `whsec_` followed by padded base64, or else undefined. */
+function parseSecret(secret) {
+  const key = Buffer.from(secret.slice(SECRET_PREFIX.length), 'base64')
+  return key.length && secret === SECRET_PREFIX + key.toString('base64') ? key : undefined
 }
 
 /** Compares in constant time to prevent timing attacks. */
@@ -98,4 +103,4 @@ function header(headers, name) {
   return headers[Object.keys(headers).find((key) => key.toLowerCase() === name)]
 }
 
-module.exports = { header, InvalidSignature, signedId, verify }
+module.exports = { header, InvalidSignature, parseSecret, SECRET_PREFIX, signedId, verify }

@@ -5,7 +5,7 @@ import type { ConsumeMessage } from 'amqplib'
 import type { Consumer } from 'comq'
 import { MongoClient, ObjectId } from 'mongodb'
 import mongoose from 'mongoose'
-import { emitted, Inbox, Outbox, verify } from 'toa-outbox'
+import { emitted, Endpoints, Inbox, newSecret, Outbox, verify } from 'toa-outbox'
 
 interface Order {
   _id: ObjectId
@@ -77,3 +77,12 @@ export async function edge(request: Request) {
   verify(request.headers, await request.arrayBuffer(), 'secret')
   await bill(request.headers)
 }
+
+const endpoints = await Endpoints.open(mongoose.connection)
+await mongoose.connection.transaction(async (session) => {
+  await outbox.emit(session, { name: 'placed', tenant: order._id })
+  await endpoints.save(session, { id: new ObjectId(), tenant: 7, url: 'https://a.example', secrets: [newSecret()] })
+  for (const endpoint of await endpoints.list(null, { tenant: 7 })) await endpoints.save(session, { ...endpoint, enabled: false })
+  // @ts-expect-error: missing `tenant`
+  await endpoints.delete(session, { id: 'ep_1' })
+})

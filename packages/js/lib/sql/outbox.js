@@ -14,6 +14,7 @@ const {
   validateNotBefore,
 } = require('../event')
 const { IdTaken } = require('../outbox')
+const { withTenant } = require('../tenant')
 const { withTrace } = require('../trace')
 const { uuid7Text } = require('../uuid')
 const { isStorable, openTable, runInTransaction } = require('./database')
@@ -78,14 +79,14 @@ function canonical(column, value) {
   return column === 'payload' ? { json: JSON.parse(value.toString()) } : Buffer.from(value)
 }
 
-function buildRow({ name, payload, contentType, key, headers, id, notBefore, ...rest }, integrity) {
+function buildRow({ name, payload, contentType, key, tenant, headers, id, notBefore, ...rest }, integrity) {
   const [unknown] = Object.keys(rest)
   if (unknown) throw invalidArgument(`unknown field ${unknown}`)
 
   const message = buildMessage(name, payload)
   if (!isStorable(name)) throw invalidArgument('name contains NUL or a lone surrogate')
 
-  const allHeaders = withTrace(validateHeaders(headers))
+  const allHeaders = withTenant(withTrace(validateHeaders(headers)), tenant)
   // The digest covers these columns in this order.
   const content = {
     name,

@@ -1,5 +1,6 @@
 'use strict'
 
+const { splitTenant } = require('../tenant')
 const { uuid7Text } = require('../uuid')
 const { openAutocommitting, openTable, run } = require('./database')
 const { rejectUnknownOptions } = require('./errors')
@@ -41,7 +42,7 @@ function toEvent([name, key, headers, notBefore, json, contentType, bytes]) {
   if (payload !== null) event.payload = payload
   if (contentType) event.contentType = contentType.toString()
   if (key) event.key = key.toString()
-  if (headers) event.headers = JSON.parse(headers)
+  if (headers) Object.assign(event, splitTenant(JSON.parse(headers)))
   if (notBefore) event.notBefore = new Date(Number(notBefore))
   return event
 }

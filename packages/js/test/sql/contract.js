@@ -6,7 +6,8 @@ const assert = require('node:assert/strict')
 const { after, before, beforeEach, describe, test } = require('node:test')
 const { setImmediate } = require('node:timers/promises')
 
-const { cancel, emit, emitted, IdTaken, Inbox, reset } = require('toa-outbox/sql')
+const { cancel, emit, emitted, Endpoints, IdTaken, Inbox, reset } = require('toa-outbox/sql')
+const { endpoint, valid } = require('../../../contract/endpoints.json')
 const { dialect, pool, query, transaction: rawTransaction } = require('./drivers')
 
 const NO_TRANSACTION = /TypeError: .*must be a connection in a transaction/
@@ -19,6 +20,14 @@ const failure = new Error('the application failed')
 const column = async (select) => (await query(select)).flat()
 const committed = () => column('SELECT event_id FROM outbox ORDER BY id')
 const claimed = () => column('SELECT message_key FROM inbox')
+
+const endpoints = new Endpoints()
+const storedEndpoints = (columns = '*') => query(`SELECT ${columns} FROM webhook_endpoints ORDER BY id`)
+
+/** On MySQL, this table has the default collation, which ignores case. */
+const CREATE_ENDPOINTS = `CREATE TABLE IF NOT EXISTS webhook_endpoints (
+  id varchar(255) PRIMARY KEY, tenant varchar(63) NOT NULL, url text NOT NULL, secrets text NOT NULL,
+  events text NOT NULL, enabled boolean NOT NULL DEFAULT true, revision varchar(64) NOT NULL DEFAULT '')`
 
 /** Runs a generator like an async function, or synchronously if the library requires it. */
 function drive(steps, isSync, method = 'next', input = undefined) {
@@ -257,6 +266,81 @@ function testContract({ name, open, isSync = false, canOvertake = false, unguard
       await transaction(writeAll)
       await reset(library.root)
       assert.deepEqual([await committed(), await claimed(), await query('SELECT * FROM outbox_keys')], [[], [], []])
+    })
+
+    test('a tenant becomes a header', async () => {
+      const work = function* (tx) {
+        yield emit(tx, { name: 'placed', tenant: 7, headers: { a: 1 } })
+        const error = yield* errorOf(() => emit(tx, { name: 'placed', tenant: 'acme', headers: { 'Toa-Tenant': 'globex' } }))
+        assert.match(error.message, /toa-tenant/)
+      }
+      assert.deepEqual(await emitted(library.root, () => transaction(work)), [{ name: 'placed', tenant: '7', headers: { a: 1 } }])
+      assert.deepEqual(await column("SELECT concat(headers) FROM outbox WHERE name = 'placed'"), ['{"a":1,"toa-tenant":"7"}'])
+    })
+
+    describe('endpoints', () => {
+      const save = (fields) =>
+        transaction(function* (tx) {
+          yield endpoints.save(tx, { ...endpoint, ...fields })
+        })
+
+      before(() => query(CREATE_ENDPOINTS))
+      beforeEach(() => query('DELETE FROM webhook_endpoints'))
+      after(() => query('DROP TABLE webhook_endpoints'))
+
+      test('a saved endpoint is read back', async () => {
+        for (const { input, stored } of valid) {
+          await save(input)
+
+          const expected = { events: ['*'], enabled: true, ...endpoint, ...input, ...stored }
+          const found = [await endpoints.get(library.root, expected), ...(await endpoints.list(library.root, expected))]
+          assert.deepEqual(found.map((fields) => ({ ...fields })), [expected, expected])
+        }
+      })
+
+      test('save replaces the row with a new revision', async () => {
+        const fields = { secrets: ['whsec_YQ==', 'whsec_YWI='], events: ['*.a', '*.b'] }
+        await save(fields)
+        const revisions = await storedEndpoints('revision')
+        await save(fields)
+
+        assert.notDeepEqual(await storedEndpoints('revision'), revisions)
+        assert.deepEqual(await storedEndpoints('secrets, events'), [['whsec_YQ== whsec_YWI=', '*.a *.b']])
+      })
+
+      test("a tenant cannot reach another's endpoint", async () => {
+        await save()
+        const original = await storedEndpoints()
+
+        for (const tenant of ['globex', 'Acme']) {
+          const foreign = { ...endpoint, tenant, url: 'https://b.example' }
+          await transaction(function* (tx) {
+            assert.ok((yield* errorOf(() => endpoints.save(tx, foreign))) instanceof IdTaken)
+            assert.equal(yield endpoints.delete(tx, foreign), false)
+          })
+          assert.equal(await endpoints.get(library.root, foreign), null)
+          assert.deepEqual(await endpoints.list(library.root, foreign), [])
+        }
+        assert.deepEqual(await storedEndpoints(), original)
+
+        await transaction(function* (tx) {
+          assert.equal(yield endpoints.delete(tx, endpoint), true)
+        })
+        assert.deepEqual(await storedEndpoints(), [])
+      })
+
+      test('writes need a transaction, and roll back with it', async () => {
+        await save()
+        const original = await storedEndpoints()
+
+        await rollBack(function* (tx) {
+          yield endpoints.save(tx, { ...endpoint, id: 'ep_2' })
+          yield endpoints.delete(tx, endpoint)
+        })
+        await assert.rejects(async () => endpoints.save(library.root, endpoint), NO_TRANSACTION)
+        await assert.rejects(async () => endpoints.delete(library.root, endpoint), NO_TRANSACTION)
+        assert.deepEqual(await storedEndpoints(), original)
+      })
     })
 
     // This is last, because some libraries do not recover from it.

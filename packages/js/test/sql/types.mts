@@ -10,7 +10,7 @@ import type * as pg from 'pg'
 import type postgres from 'postgres'
 import type { Prisma, PrismaClient } from 'prisma-postgresql'
 import type { DataSource } from 'typeorm'
-import { cancel, emit, emitted, guard, Inbox, reset, type Adapter, type Cancellation, type EmittedEvent } from 'toa-outbox/sql'
+import { cancel, emit, emitted, Endpoints, guard, Inbox, newSecret, reset, type Adapter, type Cancellation, type EmittedEvent } from 'toa-outbox/sql'
 
 declare const connection: pg.Client | pg.PoolClient | mysql.Connection | mysql.PoolConnection
 declare const pgPool: pg.Pool
@@ -79,3 +79,10 @@ emit(kysely, event)
 emit(typeorm, event)
 // @ts-expect-error
 emit(sql, event)
+
+const endpoints = new Endpoints({ table: 'hooks' })
+await emit(connection, { ...event, tenant: 'acme' })
+await endpoints.save(connection, { id: 'ep_1', tenant: 'acme', url: 'https://a.example', secrets: newSecret() })
+for (const endpoint of await endpoints.list(pgPool, { tenant: 'acme' })) endpoints.delete(sqlite, endpoint) satisfies boolean
+// @ts-expect-error: a pool has no transaction
+await endpoints.delete(pgPool, { id: 'ep_1', tenant: 'acme' })

@@ -1,7 +1,7 @@
 'use strict'
 
 const { noTransactionError, unwrapError } = require('../errors')
-const { Table, valueOf } = require('./table')
+const { mutableColumns, Table, valueOf } = require('./table')
 
 const BAD_NULL = '1048'
 const DUPLICATE_ENTRY = '1062'
@@ -22,6 +22,8 @@ const FOUND_ID = `nullif(${FOUND}, 0)`
 class MysqlTable extends Table {
   encoding = 'base64'
   now = "(timestampdiff(MICROSECOND, '1970-01-01', utc_timestamp(3)) DIV 1000)"
+  // A table that was created by hand may have the default collation, which ignores case.
+  equals = (column) => `${column} = CAST(? AS binary)`
 
   // Binding on the server would leave prepared statements in the session.
   addParameter = (value) => `'${value}'`
@@ -62,6 +64,33 @@ class MysqlTable extends Table {
     const execute = `DELETE FROM ${this.quoted} WHERE ${IN_TRANSACTION} AND id = ${FOUND_ID} AND ${condition}`
     const { write } = yield* this.#findThen(id, condition, { execute })
     return valueOf(write) > 0
+  }
+
+  *delete(condition, values) {
+    const execute = `DELETE FROM ${this.quoted} WHERE ${IN_TRANSACTION} AND ${condition}`
+    const outcomes = yield* this.send([...CHECK, { execute, values }])
+
+    const isDeleted = valueOf(checked(outcomes)) > 0
+    if (!isDeleted) yield* this.requireAutocommit()
+    return isDeleted
+  }
+
+  *saveEndpoint(row) {
+    const { execute, values } = this.#insertIf(IN_TRANSACTION, row)
+    const columns = mutableColumns(row)
+    const isOwn = `${this.equals('id')} AND ${this.equals('tenant')}`
+    const updates = columns.map((column) => `${column} = IF(${isOwn}, ?, ${column})`)
+    const updateValues = columns.flatMap((column) => [row.id, row.tenant, row[column]])
+
+    // With CLIENT_FOUND_ROWS, the row count does not tell an insert from an unchanged row.
+    const outcomes = yield* this.send([
+      ...CHECK,
+      { execute: `${execute} ON DUPLICATE KEY UPDATE ${updates}`, values: [...values, ...updateValues] },
+      { query: `SELECT 1 AS c0 FROM ${this.quoted} WHERE ${isOwn} AND ${this.equals('revision')}`, values: [row.id, row.tenant, row.revision] },
+    ])
+
+    if (insertOutcome(row, checked(outcomes)) === 'skipped') throw autocommitOffError()
+    return valueOf(outcomes.at(-1)).length > 0
   }
 
   *readEvent(columns, key, value) {

@@ -1,7 +1,7 @@
 'use strict'
 
 const { noTransactionError } = require('../errors')
-const { Table, valueOf } = require('./table')
+const { Table, updateOwnEndpoint, valueOf } = require('./table')
 
 const JSON_COLUMNS = ['headers', 'payload']
 const SETTING = "'toa_outbox.in_transaction'"
@@ -53,10 +53,20 @@ class PostgresTable extends Table {
     return isInserted ? null : ['event_id', row.event_id]
   }
 
-  /** Deletes the event if it matches `condition`. Returns true if it did. */
-  *deleteEvent(id, condition) {
-    const statement = `DELETE FROM ${this.quoted} WHERE ${this.#inTransaction} AND event_id = ? AND ${condition}`
-    return yield* this.#write(statement, [id])
+  /** Returns true if a row matched. */
+  *delete(condition, values) {
+    return yield* this.#write(`DELETE FROM ${this.quoted} WHERE ${this.#inTransaction} AND ${condition}`, values)
+  }
+
+  /**
+   * Inserts or updates the row. Returns false if another tenant has its id.
+   *
+   * This takes one statement, because the caller may queue a ROLLBACK before a second one.
+   */
+  *saveEndpoint(row) {
+    const columns = Object.keys(row)
+    const insert = `INSERT INTO ${this.quoted} AS stored (${columns}) SELECT ${columns.map(() => '?')} WHERE ${this.#inTransaction}`
+    return yield* this.#write(`${insert} ${updateOwnEndpoint(row)}`, Object.values(row))
   }
 
   /** Returns the column names, or none if the table does not exist. */

@@ -1,7 +1,7 @@
 'use strict'
 
 const { noTransactionError, unwrapError } = require('../errors')
-const { Table, valueOf } = require('./table')
+const { Table, updateOwnEndpoint, valueOf } = require('./table')
 
 // SQLite has no function that reports a transaction. If this succeeds, there was none, and the write
 // after it is in a transaction that we roll back.
@@ -38,8 +38,14 @@ class SqliteTable extends Table {
     return isInserted ? null : ['event_id', row.event_id]
   }
 
-  *deleteEvent(id, condition) {
-    return yield* this.#write(`DELETE FROM ${this.quoted} WHERE event_id = ? AND ${condition}`, [id])
+  *delete(condition, values) {
+    return yield* this.#write(`DELETE FROM ${this.quoted} WHERE ${condition}`, values)
+  }
+
+  *saveEndpoint(row) {
+    const columns = Object.keys(row)
+    const insert = `INSERT INTO ${this.quoted} AS stored (${columns}) VALUES (${columns.map(() => '?')})`
+    return yield* this.#write(`${insert} ${updateOwnEndpoint(row)}`, Object.values(row))
   }
 
   *readColumns() {

@@ -13,9 +13,12 @@
 /**
  * A dialect defines `encoding` and `now`; the SQL fragments `addParameter`,
  * `decodeText`, `decodeBytes` and `encodeColumn`; and the steps `insert`, `insertEventOnce`,
- * `deleteEvent`, `readColumns` and `createInbox`, which PostgresTable documents.
+ * `delete`, `saveEndpoint`, `readColumns` and `createInbox`, which PostgresTable documents.
  */
 class Table {
+  /** Returns the condition that a text column is exactly one value. */
+  equals = (column) => `${column} = ?`
+
   constructor(adapter, name, quote = '"') {
     this.adapter = adapter
     this.quoted = name.replace(/[^.]+/g, `${quote}$&${quote}`)
@@ -52,6 +55,11 @@ class Table {
     return row
   }
 
+  /** Deletes the event if it matches `condition`. Returns true if it did. */
+  *deleteEvent(id, condition) {
+    return yield* this.delete(`event_id = ? AND ${condition}`, [id])
+  }
+
   /** Sends the statements in one tick. Returns their outcomes like `Promise.allSettled`. */
   *send(statements) {
     const calls = statements.map(({ query, execute, values = [] }) => {
@@ -64,14 +72,14 @@ class Table {
     return yield Promise.allSettled(calls.map(async (call) => call()))
   }
 
-  /** Returns the SQL and its parameters. Numbers and nulls are inlined, and text and bytes encoded. */
+  /** Returns the SQL and its parameters. Numbers, booleans and nulls are inlined, and text and bytes encoded. */
   #bind(statement, values) {
     const parameters = []
     let position = 0
 
     const sql = statement.replaceAll('?', () => {
       const value = values[position++]
-      if (value === null || typeof value === 'number') return String(value)
+      if (value === null || ['number', 'boolean'].includes(typeof value)) return String(value)
 
       const parameter = this.addParameter(Buffer.from(value).toString(this.encoding), parameters)
       return typeof value === 'string' ? this.decodeText(parameter) : this.decodeBytes(parameter)
@@ -101,4 +109,15 @@ function valueOf({ value, reason }) {
   )
 }
 
-module.exports = { Table, valueOf }
+/** Returns the columns that saving an endpoint may change. */
+function mutableColumns(row) {
+  return Object.keys(row).filter((column) => column !== 'id' && column !== 'tenant')
+}
+
+/** Returns the clause that updates an endpoint of the same tenant, in a table with the alias `stored`. */
+function updateOwnEndpoint(row) {
+  const updates = mutableColumns(row).map((column) => `${column} = excluded.${column}`)
+  return `ON CONFLICT (id) DO UPDATE SET ${updates} WHERE stored.tenant = excluded.tenant`
+}
+
+module.exports = { mutableColumns, Table, updateOwnEndpoint, valueOf }
