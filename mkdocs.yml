@@ -28,6 +28,7 @@ nav:
       - Consuming events: guides/consuming.md
       - Ordering: guides/ordering.md
       - Routing: guides/routing.md
+      - Customers' webhooks: guides/customer-webhooks.md
       - Tenants: guides/tenants.md
       - Merging the sidecars of tenants: guides/tenants-migration.md
       - Backfilling and erasing data: guides/recipes.md

@@ -14,6 +14,7 @@
 // (`tea_pots_outbox_keys`). For the privileges of writers, see docs/stores/mongodb.md.
 
 const outboxes = ['tea_pots_outbox'] // to add one later, use db.updateRole('toaOutbox', …)
+const endpoints = [] // the `endpoints` of each sink that has them, such as 'webhook_endpoints'
 
 // Needed to create collections and indexes and to change retention. Omit these if an administrator
 // runs `toa-outbox init` instead, and set TOA_OUTBOX_AUTO_MIGRATE=0.
@@ -29,6 +30,12 @@ db.createRole({
     // database, including the entity collections.
     privilege('', ['find', 'changeStream', 'listCollections', 'listIndexes']),
     ...outboxes.map((name) => privilege(name, ['update', ...migrate])),
+    // The outboxes that the sidecar itself writes for endpoints, and what it knows of failing ones.
+    ...endpoints.flatMap((name) => [
+      privilege(`${name}_toa_fanout`, ['insert', 'update', ...migrate]),
+      privilege(`${name}_outbox`, ['insert', 'update', ...migrate]),
+      privilege('outbox_endpoints', ['insert', 'update', 'remove']),
+    ]),
     // Instance membership and the sink registry.
     privilege('outbox_members', ['insert', 'update']),
     privilege('outbox_sinks', ['insert', 'update', 'remove']),

@@ -9,6 +9,7 @@
 #![cfg(test)]
 
 mod cursors;
+mod endpoints;
 mod escaping;
 mod fixture;
 mod history;

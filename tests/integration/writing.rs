@@ -3,6 +3,7 @@
 mod backlog_limit;
 mod commit;
 mod contract;
+mod endpoints;
 mod entities;
 mod inline;
 mod keys;

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use bson::doc;
-use test_support::{Endpoint, Fixture, Reply, row, store_test, tenant_event, with};
+use test_support::{Endpoint, Fixture, Reply, TIMEOUT, row, store_test, tenant_event, with};
 
 use super::{answer, register, shop, wait_error};
 
@@ -34,7 +34,8 @@ async fn endpoint_gets_only_the_events_of_its_tenant_that_it_subscribes_to() {
     let request = &shop.requests("other")[0];
     let id = format!("{}/paid/{}", shop.component(), foreign[0]);
     assert_eq!(request.header("webhook-id"), id);
-    assert_eq!(request.header("toa-tenant"), "Acme");
+    // The signature would not cover it, so the clients' `verify` would fail.
+    assert_eq!(request.header("toa-tenant"), "");
     assert_eq!(request.header("content-type"), "application/json");
     assert_eq!(request.body, br#"{"of":"Acme"}"#);
     assert!(request.header("webhook-signature").starts_with("v1,"));
@@ -242,4 +243,32 @@ async fn collections_need_no_init_and_ids_may_have_any_type() {
     shop.wait_received("a", &shop.emit_for("42", "placed", 1).await)
         .await;
     assert_eq!(shop.list(&format!("--endpoint {id}")).await.len(), 1);
+}
+
+#[store_test(mongodb, sqlite)]
+async fn other_sinks_know_the_tenant_of_an_event() {
+    let options = "filter = 'tenant == \"acme\"'\nheaders = { x-tenant = '{tenant}' }";
+    let shop = Fixture::new().await.with_sink("own", options);
+    let shop = shop.with_broker().await;
+    let consumer = shop.consumer("placed").await;
+    let _sidecar = shop.start().ready().await;
+
+    let ids = shop.emit_for("acme", "placed", 1).await;
+    consumer.wait_for(1, TIMEOUT).await;
+    let message = &consumer.received()[0];
+    let headers = message.properties.headers().as_ref().unwrap().inner();
+    let tenant = headers["toa-tenant"].as_long_string().unwrap();
+    assert_eq!(
+        (&*tenant.to_string(), &message.message_id),
+        ("acme", &ids[0])
+    );
+
+    shop.emit_for("globex", "placed", 1).await;
+    shop.wait_published().await;
+    assert_eq!(shop.received("own"), ids);
+    let request = &shop.requests("own")[0];
+    assert_eq!(
+        ["x-tenant", "toa-tenant"].map(|name| request.header(name)),
+        ["acme", ""]
+    );
 }

@@ -23,7 +23,7 @@ async fn gone_endpoint_is_disabled_until_it_is_saved() {
     shop.wait_distinct("app", 1).await;
     let notice = &shop.requests("app")[0];
     assert_eq!(notice.json()["endpoint"], "gone");
-    assert_eq!(notice.header("toa-tenant"), "acme");
+    assert_eq!(notice.json()["tenant"], "acme");
     shop.fanout().wait_dead(1).await;
 
     sidecar.stop().await;

@@ -4,18 +4,20 @@ use std::fs;
 
 use bson::doc;
 use test_support::{
-    Fixture, Sidecar, TIMEOUT, eventually,
+    Fixture, Reply, Sidecar, TIMEOUT, eventually,
     features::{
         auth_mongo::PASSWORD,
         clients::assert_succeeds_with,
         setup::{admin_uri, shared_auth_mongo},
     },
+    sql::Engine,
     store_test, unique,
 };
 
 use super::assert_delivers;
 
 const MONGODB_PAGE: &str = include_str!("../../../docs/stores/mongodb.md");
+const ENDPOINTS_PAGE: &str = include_str!("../../../docs/guides/customer-webhooks.md");
 const POSTGRES_PAGE: &str = include_str!("../../../docs/stores/postgresql.md");
 
 /// Returns the first code block of `page` that contains `text`.
@@ -37,6 +39,7 @@ async fn mongodb_relay(admin: &Fixture) -> Fixture {
     let name = unique("relay");
     let role = block(MONGODB_PAGE, "role: 'toaOutboxTenants'")
         .replace("toaOutboxTenants", &name)
+        .replace("endpoints = []", "endpoints = ['webhook_endpoints']")
         .replace("'app'", &format!("'{}'", admin.name));
     let script = admin.dir().join("role.js");
     fs::write(&script, role).expect("a script");
@@ -143,4 +146,40 @@ async fn documented_grants_cover_present_and_later_tenants() {
         .try_run("check")
         .await
         .line("may not read the id sequence of 1 outbox");
+}
+
+#[store_test(mongodb, postgres)]
+async fn documented_privileges_cover_endpoints() {
+    let (tenant, relay) = if Engine::current().is_none() {
+        let admin = Fixture::on_mongo(&admin_uri(shared_auth_mongo().await)).await;
+        let admin = admin.with_tenants().with_endpoints("");
+        (admin.create_tenant("a").await, mongodb_relay(&admin).await)
+    } else {
+        let admin = Fixture::empty().await.with_tenants().with("SCHEMA", "app");
+        admin.execute("CREATE SCHEMA app").await;
+        let tenant = admin.create_tenant("a").await;
+        let mut admin = admin.with_endpoints("");
+        admin.run("init").await;
+
+        let user = admin.create_user(&[]).await;
+        grant(&admin, "app.outbox_meta", &user.name, "a").await;
+        grant(&admin, "tenant_acme", &user.name, "a").await;
+        let grants = block(ENDPOINTS_PAGE, "GRANT").replace("app_relay", &user.name);
+        tenant.execute(&grants).await;
+        admin.url = user.url;
+        (tenant, admin)
+    };
+    let relay = relay.with_sink("app", "events = ['*.disabled']");
+    let name = relay.tenant_name("a");
+    tenant.save_endpoint(&tenant.endpoint("gone", &name)).await;
+    relay.hook.respond_with(|request| {
+        let is_gone = request.request_line.contains("/gone");
+        Reply::status(if is_gone { 410 } else { 204 })
+    });
+
+    let sidecar = relay.start().ready().await;
+    tenant.write(1).await;
+    relay.wait_distinct("app", 1).await;
+    sidecar.wait_for_log("endpoint disabled").await;
+    tenant.fanout().wait_dead(1).await;
 }

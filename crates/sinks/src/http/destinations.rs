@@ -3,7 +3,7 @@
 //! A template may yield one URL per tenant, or one per entity. All of them are on one host, so they
 //! share one partition, whose concurrency limit and circuit breaker protect that host. Only a URL
 //! that has failed is *isolated* in a partition of its own, until it accepts a message again. If
-//! several URLs fail in a row, the host is the likely cause, and the shared partition handles that.
+//! dozens of URLs fail in a row, the host is the likely cause, and the shared partition handles that.
 
 use std::{
     collections::HashMap,
@@ -17,6 +17,7 @@ use toa_outbox_core::{
     sink::{BatchError, Outcome},
     util::lock::lock,
 };
+use tokio::time::Instant;
 
 use super::templates::Templates;
 
@@ -27,13 +28,17 @@ const SHARED: &str = "shared-";
 const MAX_ISOLATED: usize = 512;
 
 /// How many URLs are isolated while no message is delivered.
-const MAX_IN_A_ROW: usize = 5;
+const MAX_IN_A_ROW: usize = 64;
+
+/// If more URLs than this are refused for load within [`OVERLOAD_WINDOW`], the host is overloaded.
+const MAX_OVERLOADED: usize = 5;
+const OVERLOAD_WINDOW: Duration = Duration::from_secs(10);
 
 /// How long a URL that asks for a pause waits for its next probe, unless it names a delay. Also the
 /// longest delay for all URLs, in case the failing ones belong to one tenant.
 const PAUSE: Duration = Duration::from_secs(60);
 
-/// The retry delay of a message that was queued before its URL timed out.
+/// The delay of a message that moves to the partition of its URL.
 const REQUEUE_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Clone)]
@@ -48,6 +53,8 @@ struct Isolated {
     names: HashMap<String, Failure>,
     /// How many were added since the last delivery.
     in_a_row: usize,
+    /// When some URLs were last refused for load, as with HTTP 429.
+    overloaded: HashMap<String, Instant>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -124,6 +131,17 @@ impl Destinations {
             Ok([Outcome::Reject(reason)]) if !reason.is_inferred => return result,
             // An outage affects the whole host.
             Err(BatchError::Unavailable(_)) => return result,
+            // One URL's rate limit must lower only the concurrency of its own partition.
+            Err(BatchError::Overloaded(reason)) if is_shared && !message.is_ordered => {
+                let is_own = self.isolate(message, Failure::Other) && self.is_among_few(message);
+                if !is_own {
+                    return result;
+                }
+                return Ok(vec![Outcome::throttled(
+                    reason.clone(),
+                    Some(REQUEUE_DELAY),
+                )]);
+            }
             Ok(
                 [
                     Outcome::Pause {
@@ -155,6 +173,19 @@ impl Destinations {
             delay = delay.min(PAUSE);
         }
         Err(BatchError::throttled(reason, Some(delay)))
+    }
+
+    /// Records that the URL of `message` was refused for load. Returns `false` if many others were.
+    fn is_among_few(&self, message: &Message) -> bool {
+        let name = message.destination();
+        let overloaded = &mut lock(&self.isolated).overloaded;
+        overloaded.retain(|other, at| other != name && at.elapsed() < OVERLOAD_WINDOW);
+
+        let is_among_few = overloaded.len() < MAX_OVERLOADED;
+        if is_among_few {
+            overloaded.insert(name.to_owned(), Instant::now());
+        }
+        is_among_few
     }
 
     fn has_timed_out(&self, message: &Message) -> bool {
@@ -257,6 +288,20 @@ mod tests {
         }
         assert!(send(0, Ok(vec![Outcome::Delivered])).0);
         assert_eq!(send(0, busy(HOUR)), moved);
+    }
+
+    #[test]
+    fn overload_concerns_the_host_only_if_several_urls_report_it() {
+        let destinations = destinations();
+        let reaches_host = |key| {
+            let response = future::ready(Err(BatchError::Overloaded("429".into())));
+            let message = message(&destinations, key);
+            let result = destinations.confine(&message, response).now_or_never();
+            result.unwrap().is_err()
+        };
+
+        assert!(!(0..MAX_OVERLOADED).any(reaches_host));
+        assert!(reaches_host(MAX_OVERLOADED));
     }
 
     #[test]

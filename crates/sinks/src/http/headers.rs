@@ -9,6 +9,7 @@ use toa_outbox_core::{
         cloud_event::{escape, escape_controls},
         encoding::{Encoding, to_text},
         message::Message,
+        tenant::TENANT_HEADER,
     },
 };
 
@@ -121,7 +122,15 @@ pub(super) fn add_metadata(headers: &mut HeaderMap, message: &Message) -> Result
     for (name, value) in metadata(message)? {
         headers.insert(name, (*value).try_into()?);
     }
+    remove_unsigned_tenant(headers, message);
     Ok(())
+}
+
+/// The signature covers only a tenant that is part of `webhook-id`. Receivers refuse any other.
+pub(super) fn remove_unsigned_tenant(headers: &mut HeaderMap, message: &Message) {
+    if message.database_tenant().is_none() {
+        headers.remove(TENANT_HEADER);
+    }
 }
 
 /// Returns the `toa-*` headers that describe `message`, as visible ASCII.

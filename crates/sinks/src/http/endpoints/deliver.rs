@@ -30,7 +30,8 @@ use super::{
     to_batch_error,
 };
 use crate::http::{
-    credentials::DEFAULT_USER_AGENT, response::Response, signature::sign_request, transport_error,
+    credentials::DEFAULT_USER_AGENT, headers::remove_unsigned_tenant, response::Response,
+    signature::sign_request, transport_error,
 };
 
 /// The most concurrent requests to one endpoint.
@@ -99,6 +100,7 @@ fn request(message: &Message, id: &str, recipient: &Recipient) -> Result<Request
         let value = value.as_str().ok_or("a header is not text")?;
         headers.insert(HeaderName::try_from(name)?, value.try_into()?);
     }
+    remove_unsigned_tenant(&mut headers, message);
     headers.insert("toa-attempt", message.attempt().into());
     headers.insert(CONTENT_TYPE, message.content_type().try_into()?);
     headers.insert(CONTENT_LENGTH, message.body().len().into());
