@@ -8,6 +8,7 @@ A test is written once, as an async function. `Sync` and `Async` adapt it to eac
 
 import asyncio
 import inspect
+import json
 import logging
 import os
 import re
@@ -45,6 +46,7 @@ CONTRACT = json_util.loads(
     (Path(__file__).parents[2] / "contract" / "cases.json").read_text("utf-8"),
     json_options=json_util.JSONOptions(tz_aware=False),
 )
+ID_CASES = json.loads((Path(__file__).parents[2] / "contract" / "ids.json").read_text("utf-8"))
 
 
 def unique_name():

@@ -3,6 +3,7 @@ import os
 import time
 import unittest
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import nullcontext
 from datetime import datetime, timedelta, timezone
 from unittest import mock
 from uuid import UUID, uuid4
@@ -10,7 +11,7 @@ from uuid import UUID, uuid4
 from bson import Binary, Decimal128, Int64, ObjectId
 from pymongo.errors import InvalidOperation, OperationFailure
 
-from support import AUTH_MONGODB, BINARY, CONTRACT, MONGODB, run_command, sync_and_async
+from support import AUTH_MONGODB, BINARY, CONTRACT, ID_CASES, MONGODB, run_command, sync_and_async
 from toa_outbox import Cancellation, IdTaken, emitted
 from toa_outbox.ids import uuid7
 
@@ -76,6 +77,17 @@ class Emit(Writer):
                 [row] = await self.rows()
                 self.assertEqual(row["event"], case["event"])
                 self.assertEqual(row.get("headers"), case.get("headers"))
+
+    async def test_tenant_is_part_of_an_idempotent_event(self):
+        for event in {"name": "placed"}, {"before": None, "after": {"_id": 1}}:
+            for case in ID_CASES:
+                with self.subTest(**event, **case):
+                    event_id = await self.emit(**event, **case["first"], id=uuid4())
+                    rows = await self.rows()
+
+                    with self.assertRaises(IdTaken) if case["taken"] else nullcontext():
+                        await self.emit(**event, **case["second"], id=event_id)
+                    self.assertEqual(await self.rows(), rows)
 
     async def test_bytes_of_any_type_are_one_binary_payload(self):
         for payload in memoryview(b"\x00a\xff")[::2], bytearray(b"\x00\xff"), b"\x00\xff":

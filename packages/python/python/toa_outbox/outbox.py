@@ -23,7 +23,17 @@ from .attempts import T, require_no_attempt, run_transaction, run_transaction_as
 from .cancellation import DEFAULT_LIMIT_SECONDS, LIMIT_PARAMETER, Cancellation, deletions
 from .guard import TransactionGuard, require_transaction_identity, require_transaction_identity_async
 from .ids import uuid7
-from .rows import LOSSLESS, EventId, Tenant, build_event, build_row, encode_id, ordering_key, require_same_event
+from .rows import (
+    COMPARED_FIELDS,
+    LOSSLESS,
+    EventId,
+    Tenant,
+    build_event,
+    build_row,
+    encode_id,
+    ordering_key,
+    require_same_event,
+)
 from .transactions import is_unauthorized, require_async, require_sync, require_transactions
 
 _NAMESPACE_EXISTS = 48
@@ -184,8 +194,9 @@ class Outbox:
         string of 1 to 255 bytes, an ObjectId, a UUID or an integer. An event without one is unordered.
 
         `id` (a string of 1 to 255 bytes, a UUID or an ObjectId) makes the call idempotent: while the
-        outbox retains a row with that id and the same event, nothing is written. The comparison
-        ignores `tenant`, headers, `not_before` and field order. The default is a new UUIDv7.
+        outbox retains a row with that id and the same event, nothing is written. The tenant is part of
+        the event. The comparison ignores other headers, `not_before` and field order. The default is
+        a new UUIDv7.
 
         `not_before` (an aware datetime, truncated to milliseconds) schedules the event: no sink
         receives it earlier, and `cancel` can delete it. Scheduled events are unordered, even if the
@@ -209,7 +220,7 @@ class Outbox:
             if id is not None:
                 # Look it up first, because a duplicate key error would abort the transaction.
                 rows = self.rows.with_options(codec_options=LOSSLESS)
-                if stored := rows.find_one({"_id": row["_id"]}, {"event": True}, **guard.options()):
+                if stored := rows.find_one({"_id": row["_id"]}, COMPARED_FIELDS, **guard.options()):
                     require_same_event(id, row, stored, self.rows.name)
                     return id
 
@@ -366,7 +377,7 @@ class AsyncOutbox:
             if id is not None:
                 # Look it up first, because a duplicate key error would abort the transaction.
                 rows = self.rows.with_options(codec_options=LOSSLESS)
-                if stored := await rows.find_one({"_id": row["_id"]}, {"event": True}, **guard.options()):
+                if stored := await rows.find_one({"_id": row["_id"]}, COMPARED_FIELDS, **guard.options()):
                     require_same_event(id, row, stored, self.rows.name)
                     return id
 

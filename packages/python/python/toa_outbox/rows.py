@@ -30,7 +30,7 @@ from .arguments import (
     with_trace,
 )
 from .bson_values import to_bson
-from .tenants import with_tenant
+from .tenants import tenant_of, with_tenant
 
 EventId = Union[str, UUID, ObjectId]
 Tenant = Union[str, int, UUID, ObjectId]
@@ -43,6 +43,9 @@ _MAX_EXACT_FLOAT = 2**53
 
 # Decodes every value to a type that encodes to the same BSON, whatever the client's options are.
 LOSSLESS: CodecOptions[dict[str, Any]] = CodecOptions(datetime_conversion=DatetimeConversion.DATETIME_MS)
+
+# The projection of a stored row that `require_same_event` needs.
+COMPARED_FIELDS = {"event": True, "headers": True}
 
 
 def build_event(
@@ -175,15 +178,19 @@ def ordering_key(event: Document, id_field: str, codec: CodecOptions[Any]) -> st
 
 
 def require_same_event(row_id: EventId, row: Document, stored: Document, collection: str) -> None:
-    """Compares a new row's event with a stored one, which was decoded with `LOSSLESS`."""
-    if _canonical(bson.decode(row["event"].raw, LOSSLESS)) != _canonical(stored["event"]):
+    """Compares a new row's event and tenant with those of a stored row, which was decoded with `LOSSLESS`."""
+    decoded = {field: bson.decode(row[field].raw, LOSSLESS) for field in COMPARED_FIELDS if field in row}
+    if _canonical(decoded) != _canonical(stored):
         raise id_taken(row_id, collection)
 
 
-def _canonical(event: Document) -> bytes:
-    """Ignores headers, field order and null optional fields. Numbers of different BSON types differ."""
-    fields = {field: value for field, value in event.items() if value is not None and field != "headers"}
-    return bson.encode(_sort_fields(fields))
+def _canonical(row: Document) -> bytes:
+    """Ignores field order, null optional fields and every header but the tenant.
+
+    Numbers of different BSON types differ.
+    """
+    event = {field: value for field, value in row["event"].items() if value is not None and field != "headers"}
+    return bson.encode(_sort_fields({"event": event, "tenant": tenant_of(row.get("headers"))}))
 
 
 def _sort_fields(value: Any) -> Any:

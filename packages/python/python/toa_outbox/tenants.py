@@ -42,6 +42,11 @@ def with_tenant(headers: Document, tenant: object) -> Document:
     return {**others, _HEADER: text}
 
 
+def tenant_of(headers: object) -> object:
+    """Returns the value of the tenant's header in stored headers, or None if there is none."""
+    return headers.get(_HEADER) if isinstance(headers, Mapping) else None
+
+
 def split_tenant(headers: Document | None) -> dict[str, Any]:
     """Converts stored headers back to the arguments `headers` and `tenant` of `emit`."""
     if not isinstance(headers, Mapping) or _HEADER not in headers:

@@ -6,8 +6,9 @@ import inspect
 import json
 import unittest
 import warnings
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack, nullcontext, suppress
 from datetime import datetime, timedelta, timezone
+from pathlib import Path
 from uuid import UUID, uuid4
 
 from django.db import connections
@@ -22,6 +23,7 @@ from toa_outbox.sql.adapters.base import complete
 MESSAGE = {"row": "r/1", "label": "placed", "component": "shop.orders"}
 TOMORROW = datetime.now(timezone.utc).replace(microsecond=0) + timedelta(days=1)
 AWKWARD = "%s %(a)s 100% ? :name $1 \\ ' \" Привет🙂"
+ID_CASES = json.loads((Path(__file__).parents[3] / "contract" / "ids.json").read_text("utf-8"))
 
 
 class Failure(Exception):
@@ -140,6 +142,15 @@ class Contract:
                     await self.stack.emit(source, "placed", {**payload, "a": True}, key=key, id=event_id)
                 await self.stack.emit(source, "paid", key=key, id="next")
         self.assertEqual(published("event_id, msg_key, seq"), [(str(event_id), str(key), 1), ("next", str(key), 2)])
+
+    async def test_tenant_is_part_of_an_idempotent_event(self):
+        async with self.stack.transaction() as source:
+            for event in {"payload": 1}, {"payload": b"a", "content_type": "a/b", "not_before": TOMORROW}:
+                for case in ID_CASES:
+                    event_id = await self.stack.emit(source, "placed", **event, **case["first"], id=uuid4())
+                    with self.assertRaises(IdTaken, msg=case) if case["taken"] else nullcontext():
+                        await self.stack.emit(source, "placed", **event, **case["second"], id=event_id)
+        self.assertEqual(len(published()), 2 * len(ID_CASES))
 
     async def test_cancel_deletes_only_scheduled_events(self):
         async with self.stack.transaction() as source:

@@ -216,6 +216,16 @@ class Sql(unittest.TestCase):
                 run(connection, "INSERT OR ROLLBACK INTO inbox (message_key) VALUES (NULL)")
             self.assert_refused(RuntimeError, connection)
 
+    def test_tenant_is_read_from_the_headers_of_other_writers(self):
+        for headers, tenant in ('{ "a": 1, "toa-tenant": "acme" }', "acme"), ("{}", None), ("null", None):
+            with self.subTest(headers):
+                event_id = str(uuid4())
+                values = f"'{event_id}', 'placed', 'null', '{headers}'"
+                run(self.db, f"INSERT INTO outbox (event_id, name, payload, headers) VALUES ({values})")
+
+                emit(self.db, "placed", id=event_id, tenant=tenant)
+                self.assertRaises(IdTaken, emit, self.db, "placed", id=event_id, tenant="globex")
+
     @unittest.skipIf(DIALECT == "sqlite", "SQLite has no connection encoding")
     def test_text_is_unchanged_in_any_connection_encoding(self):
         encodings = [{"client_encoding": "LATIN1"}]
@@ -223,8 +233,8 @@ class Sql(unittest.TestCase):
             modes = "STRICT_ALL_TABLES", "ANSI_QUOTES"
             encodings = [{"charset": charset, "sql_mode": mode} for charset in ("utf8mb3", "latin1") for mode in modes]
         text, similar = "Привет🙂é", "Привет🙃é"
-        event = {"name": text, "payload": text, "key": text, "headers": {text: text}, "id": text}
-        content = text, text, f'{{"{text}":"{text}"}}', f'"{text}"'
+        event = {"name": text, "payload": text, "key": text, "headers": {text: text}, "tenant": text, "id": text}
+        content = text, text, f'{{"{text}":"{text}","toa-tenant":"{text}"}}', f'"{text}"'
         digest = hashlib.sha256("\n".join(content).encode()).hexdigest()
         for options in encodings:
             with self.subTest(**options), closing(connect(**options)) as db:
@@ -232,7 +242,7 @@ class Sql(unittest.TestCase):
                     run(self.admin, f"DELETE FROM {table}")
                 for _ in range(2):
                     emit(db, **event, integrity=True)
-                for field in "name", "payload", "key":
+                for field in "name", "payload", "key", "tenant":
                     self.assertRaises(IdTaken, emit, db, **{**event, field: similar})
                 emit(db, "due", id=similar, not_before=datetime.now(timezone.utc) + timedelta(days=1))
                 self.assertIs(cancel(db, similar), Cancellation.CANCELLED)

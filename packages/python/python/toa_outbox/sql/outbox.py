@@ -10,6 +10,7 @@ from uuid import UUID
 
 from ..arguments import Document, id_taken, invalid_argument
 from ..cancellation import Cancellation
+from ..tenants import tenant_of
 from .adapters.base import Adapter, Operation
 from .calls import call, call_async
 from .database import Table, to_bytes
@@ -46,7 +47,7 @@ def emit(
             63 bytes, without surrounding whitespace, control characters, `/`, `*`, `,` or quotes.
         headers: Attached to every message, along with the current OpenTelemetry trace context.
         id: Makes the call idempotent: while the outbox retains a row with this id and the same
-            name, key, payload and content type, nothing is written. Defaults to a new UUIDv7.
+            name, key, tenant, payload and content type, nothing is written. Defaults to a new UUIDv7.
         not_before: The earliest time of delivery, as an aware datetime. Makes the event unordered.
         integrity: Stores a digest, so that the relay rejects the row if it is modified.
         table: The outbox table, as `[schema.]table`.
@@ -151,7 +152,7 @@ async def _delete_event(outbox: Table, event_id: str) -> bool:
 async def _write_event(outbox: Table, row: dict[str, Any], *, has_own_id: bool) -> bool:
     """Inserts the row unless its id is stored. Returns False if a different event has that id."""
     payload_columns = ["content_type", "payload_bytes"] if "payload_bytes" in row else ["payload"]
-    columns = ["name", "msg_key", *payload_columns]
+    columns = ["name", "msg_key", "headers", *payload_columns]
 
     stored = None
     if has_own_id and outbox.dialect == "mysql":
@@ -193,9 +194,17 @@ async def _read_event(
 
 
 def _canonical(column: str, value: Any) -> bytes | None:
-    """Ignores the field order and whitespace of JSON. Unlike `==`, it distinguishes `true` from `1`."""
+    """Returns the form in which a column is compared. Of the headers, only the tenant counts."""
     if value is None:
         return None
+    if column == "headers":
+        tenant = tenant_of(json.loads(to_bytes(value)))
+        return None if tenant is None else _canonical_json(tenant)
     if column == "payload":
-        return json.dumps(json.loads(to_bytes(value)), sort_keys=True).encode()
+        return _canonical_json(json.loads(to_bytes(value)))
     return to_bytes(value)
+
+
+def _canonical_json(value: object) -> bytes:
+    """Ignores field order. Unlike `==`, it distinguishes `true` from `1`."""
+    return json.dumps(value, sort_keys=True).encode()
