@@ -24,8 +24,8 @@ export interface EventOptions {
   headers?: MessageHeaders
   /**
    * The event id. Defaults to a new UUIDv7. While the outbox retains the event, emitting it again
-   * with this id writes nothing, and emitting a different event throws `IdTaken`. The comparison
-   * ignores `tenant`, `headers`, `notBefore` and field order.
+   * with this id writes nothing, and emitting a different event throws `IdTaken`. The tenant is
+   * part of the event. The comparison ignores other headers, `notBefore` and field order.
    */
   id?: EventId
   /**

@@ -93,7 +93,7 @@ export interface Message {
   headers?: MessageHeaders
   /**
    * 1 to 255 bytes. Defaults to a new UUIDv7. While the outbox retains a row with this id and the
-   * same name, key, payload and content type, nothing is written.
+   * same name, key, tenant, payload and content type, nothing is written.
    */
   id?: string
   /** The earliest time of delivery. Makes the event unordered. */

@@ -5,6 +5,7 @@ const { Int64 } = require('./bson')
 const { isUnauthorized, openDatabase } = require('./database')
 const { describe, orderingKey } = require('./event')
 const { buildRow, encodeId, randomLane } = require('./row')
+const { tenantOf } = require('./tenant')
 const { inTransaction } = require('./transaction')
 
 const DEFAULT_TRANSACTION_LIMIT_SECONDS = 60
@@ -91,14 +92,14 @@ class Outbox {
    * Returns true if the same event is stored under the row's id, and throws `IdTaken` if another one
    * is. Relying on a duplicate key error instead would abort the transaction.
    */
-  async #isDuplicate(session, { _id, event }) {
-    const read = (value) => this.rows.findOne({ _id }, { session, projection: { event: value } })
-    const stored = await read(1)
+  async #isDuplicate(session, { _id, event, headers = null }) {
+    const read = (projection) => this.rows.findOne({ _id }, { session, projection })
+    const stored = await read({ event: 1, headers: 1 })
     if (!stored) return false
 
     // Have the server echo the new event, so that both have been through the same BSON round trip.
-    const echoed = await read({ $literal: event })
-    if (isDeepStrictEqual(withoutNulls(stored.event), withoutNulls(echoed.event))) return true
+    const echoed = await read({ event: { $literal: event }, headers: { $literal: headers } })
+    if (isDeepStrictEqual(canonical(stored), canonical(echoed))) return true
 
     throw new IdTaken(_id)
   }
@@ -134,6 +135,11 @@ async function readCancelMarginMs(db) {
   }
 
   return (limit + Math.min(limit / 2, 60)) * 1000
+}
+
+/** Returns the form in which rows are compared. Of the headers, only the tenant counts. */
+function canonical({ event, headers }) {
+  return { event: withoutNulls(event), tenant: tenantOf(headers) }
 }
 
 /** Drops an event's null fields, which other clients may omit. */

@@ -32,6 +32,11 @@ function withTenant(headers, tenant) {
   return { ...Object.fromEntries(entries.filter((entry) => !isTenantHeader(entry))), [HEADER]: text }
 }
 
+/** Returns the value of the tenant's header in stored headers, or null if there is none. */
+function tenantOf(stored) {
+  return stored?.[HEADER] ?? null
+}
+
 /** Converts stored headers back to the fields `headers` and `tenant` of an event. */
 function splitTenant(stored) {
   if (stored?.[HEADER] === undefined) return { headers: stored }
@@ -50,4 +55,4 @@ function isShortText(value, maxBytes) {
   return isShortString(value, maxBytes) && !/[\p{Control}\p{Surrogate}]/u.test(value)
 }
 
-module.exports = { asText, isShortText, parseTenant, splitTenant, TENANT_RULE, withTenant }
+module.exports = { asText, isShortText, parseTenant, splitTenant, TENANT_RULE, tenantOf, withTenant }

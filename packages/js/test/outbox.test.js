@@ -8,6 +8,7 @@ const { CompositePropagator, W3CBaggagePropagator, W3CTraceContextPropagator } =
 const { Decimal128, Double, Long, ObjectId } = require('mongodb')
 
 const { emitted, IdTaken, Outbox, reset } = require('toa-outbox')
+const idCases = require('../../contract/ids.json')
 const { database, transaction } = require('./support')
 
 const db = database()
@@ -35,6 +36,19 @@ test('bytes of any type are one binary payload', async () => {
   for (const change of [{ payload: Buffer.of(0) }, { contentType: 'a/c' }, { payload: [0, 255], contentType: undefined }]) await assert.rejects(emit({ ...event, ...change }), IdTaken)
   for (const payload of [new ArrayBuffer(1), Buffer.of(1)]) await assert.rejects(emit({ name: 'placed', payload }), /needs a contentType/)
   await assert.rejects(emit({ before: null, after: {}, contentType: 'a/b' }), /contentType cannot be combined/)
+})
+
+test('the tenant is part of an idempotent event', async () => {
+  for (const event of [{ name: 'placed' }, { before: null, after: { _id: 1 } }]) {
+    for (const { first, second, taken } of idCases) {
+      const id = await emit({ ...event, ...first, id: new ObjectId() })
+      const stored = await rows.find().toArray()
+
+      const repeat = emit({ ...event, ...second, id })
+      await (taken ? assert.rejects(repeat, IdTaken, JSON.stringify({ first, second })) : repeat)
+      assert.deepEqual(await rows.find().toArray(), stored)
+    }
+  }
 })
 
 test('open rejects a collection name that is not a string', async () => {

@@ -14,7 +14,7 @@ const {
   validateNotBefore,
 } = require('../event')
 const { IdTaken } = require('../outbox')
-const { withTenant } = require('../tenant')
+const { tenantOf, withTenant } = require('../tenant')
 const { withTrace } = require('../trace')
 const { uuid7Text } = require('../uuid')
 const { isStorable, openTable, runInTransaction } = require('./database')
@@ -41,7 +41,7 @@ function* writeEvent(outbox, row, hasOwnId) {
   if (!duplicate) return row.event_id
 
   const payloadColumns = row.payload_bytes ? ['content_type', 'payload_bytes'] : ['payload']
-  const columns = ['name', 'msg_key', ...payloadColumns]
+  const columns = ['name', 'msg_key', 'headers', ...payloadColumns]
   const stored = yield* outbox.readEvent(columns, ...duplicate)
   if (!stored) {
     // Inserting again is not safe, because the caller may have queued a ROLLBACK in the meantime.
@@ -73,9 +73,10 @@ function cancel(tx, id, { table = 'outbox', ...rest } = {}) {
   })
 }
 
-/** Returns the form in which a column's text or bytes are compared. */
+/** Returns the form in which a column's text or bytes are compared. Of the headers, only the tenant counts. */
 function canonical(column, value) {
   if (value === null) return null
+  if (column === 'headers') return tenantOf(JSON.parse(value.toString()))
   return column === 'payload' ? { json: JSON.parse(value.toString()) } : Buffer.from(value)
 }
 

@@ -8,6 +8,7 @@ const { setImmediate } = require('node:timers/promises')
 
 const { cancel, emit, emitted, Endpoints, IdTaken, Inbox, reset } = require('toa-outbox/sql')
 const { endpoint, valid } = require('../../../contract/endpoints.json')
+const idCases = require('../../../contract/ids.json')
 const { dialect, pool, query, transaction: rawTransaction } = require('./drivers')
 
 const NO_TRANSACTION = /TypeError: .*must be a connection in a transaction/
@@ -230,6 +231,24 @@ function testContract({ name, open, isSync = false, canOvertake = false, unguard
         assert.deepEqual(results, ['cancelled', ...Array(3).fill('may-be-delivered')])
       })
       assert.deepEqual(await committed(), ['é'])
+    })
+
+    test('the tenant is part of an idempotent event', async () => {
+      const binary = { ...scheduled, payload: Buffer.of(1), contentType: 'a/b' }
+      for (const event of [{ name: 'placed' }, binary]) {
+        for (const [index, { first, second, taken }] of idCases.entries()) {
+          const id = `${event.name}-${index}`
+          await transaction(function* (tx) {
+            yield emit(tx, { ...event, ...first, id })
+
+            const repeat = () => emit(tx, { ...event, ...second, id })
+            if (taken) assert.ok((yield* errorOf(repeat)) instanceof IdTaken, id)
+            else assert.equal(yield repeat(), id)
+          })
+        }
+      }
+      const written = (await committed()).filter((id) => id !== scheduled.id)
+      assert.equal(written.length, 2 * idCases.length)
     })
 
     test('emitted returns events unchanged', async () => {

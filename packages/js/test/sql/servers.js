@@ -189,10 +189,10 @@ for (const [options, setup] of ENCODINGS) {
   test(`text is unchanged with ${inspect(options)} and ${setup}`, async (t) => {
     const db = await connect(t, options)
     const [text, similar] = ['Привет🙂é', 'Привет🙃é']
-    const event = { name: text, payload: text, key: text, headers: { [text]: text }, id: text }
+    const event = { name: text, payload: text, key: text, headers: { [text]: text }, tenant: text, id: text }
     for (const statement of [setup, 'BEGIN']) await db.query(statement)
     for (let n = 0; n < 2; n++) await emit(db, event, { integrity: true })
-    for (const field of ['name', 'payload', 'key']) await assert.rejects(emit(db, { ...event, [field]: similar }), IdTaken)
+    for (const field of ['name', 'payload', 'key', 'tenant']) await assert.rejects(emit(db, { ...event, [field]: similar }), IdTaken)
     await emit(db, { ...event, id: similar, notBefore: inSeconds(1000) })
     assert.equal(await cancel(db, similar), 'cancelled')
     const claims = []
@@ -200,7 +200,7 @@ for (const [options, setup] of ENCODINGS) {
     assert.deepEqual(claims, [true, true, false])
     await db.query('COMMIT')
 
-    const content = [text, text, JSON.stringify(event.headers), `"${text}"`]
+    const content = [text, text, JSON.stringify({ ...event.headers, 'toa-tenant': text }), `"${text}"`]
     const digest = createHash('sha256').update(content.join('\n')).digest('hex')
     assert.deepEqual(await committed('name, msg_key, headers, payload, digest, event_id'), [[...content, digest, text].join('')])
     assert.deepEqual((await query('SELECT message_key FROM inbox ORDER BY 1')).flat(), [`billing//placed/${text}`, `billing//placed/${similar}`])
