@@ -233,8 +233,8 @@ impl Event {
     /// Sets the row id, which acts as an idempotency key while the row is
     /// [retained](crate::Settings::retention).
     ///
-    /// If the row exists with the same event, ignoring headers, schedule and field order, nothing
-    /// is written. If its event differs, emitting fails with
+    /// If the row exists with the same event and [tenant](Self::tenant), ignoring other headers,
+    /// schedule and field order, nothing is written. If its event differs, emitting fails with
     /// [`Error::IdTaken`](crate::Error::IdTaken), after which the transaction can continue. A text
     /// id must have 1 to 255 bytes.
     pub fn id(mut self, id: RowId) -> Self {

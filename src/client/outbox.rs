@@ -30,6 +30,7 @@ use toa_outbox_core::{
         row::{Row, RowId, Sequence, now_millis, random_lane},
     },
     operations::Operations,
+    routing::tenant::TENANT_HEADER,
     routing::{component::Component, routes::Routes},
     settings::Settings,
     store::Store,
@@ -505,10 +506,12 @@ fn prepare_content(component: &Component, content: Result<Content, String>) -> R
         .map_err(|error| encode_error(component, "the event", error))
 }
 
-/// Compares events, ignoring headers and field order. Numbers of different BSON types differ.
+/// Compares events, ignoring field order and all headers but the tenant. Numbers of different BSON
+/// types differ.
 fn is_same_event(a: &EventData, b: &EventData) -> bool {
     let encode = canonical::encode_without_headers;
-    matches!((encode(a), encode(b)), (Ok(a), Ok(b)) if a == b)
+    a.headers().get(TENANT_HEADER) == b.headers().get(TENANT_HEADER)
+        && matches!((encode(a), encode(b)), (Ok(a), Ok(b)) if a == b)
 }
 
 fn encode_error(component: &Component, subject: &'static str, reason: impl ToString) -> Error {

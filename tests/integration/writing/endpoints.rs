@@ -4,7 +4,8 @@ use bson::doc;
 use sqlx::Pool;
 use test_support::{Fixture, SECRET, Store, store_test};
 use toa_outbox::{
-    Component, Endpoint, Endpoints, Event, Outbox, Result, Settings, SqlDatabase, SqlEndpoints,
+    Component, Endpoint, Endpoints, Error, Event, Outbox, Result, RowId, Settings, SqlDatabase,
+    SqlEndpoints, SqlOutbox,
 };
 
 const ID: &str = "it's größe";
@@ -81,18 +82,51 @@ async fn event_goes_to_the_endpoints_of_its_tenant() {
     shop.save_endpoint(&shop.endpoint("a", "7")).await;
     let _sidecar = shop.start().ready().await;
 
-    let component = Component::new(&shop.name, "orders").outbox(&shop.outbox);
-    let builder = Outbox::builder(shop.mongo(), component, Settings::default());
-    let outbox = builder.open().await.unwrap();
-    let emit = async |tenant: &str| {
-        let event = Event::named("placed", doc! {}).tenant(tenant);
-        outbox
-            .transaction(async move |tx| tx.emit(event.clone()).await)
-            .await
-    };
-
+    let emit = |tenant| emit_on_mongo(&shop, Event::named("placed", doc! {}).tenant(tenant));
     emit("7").await.unwrap();
     shop.wait_distinct("a", 1).await;
     let error = emit("a/b").await.unwrap_err();
     assert!(error.to_string().contains("invalid tenant"), "{error}");
+}
+
+#[store_test(mongodb, sql, every_store)]
+async fn id_of_another_tenant_is_taken() {
+    let shop = Fixture::new().await.with_sink("hook", "");
+    let _sidecar = shop.start().ready().await;
+    let emit = async |tenant: &str| {
+        let id = RowId::Text("paid-1001".into());
+        let event = Event::named("paid", doc! {}).id(id).tenant(tenant);
+        match shop.url.split(':').next() {
+            Some("mongodb") => emit_on_mongo(&shop, event).await,
+            Some("postgres") => emit_on_sql::<sqlx::Postgres>(&shop, event).await,
+            Some("mysql") => emit_on_sql::<sqlx::MySql>(&shop, event).await,
+            _ => emit_on_sql::<sqlx::Sqlite>(&shop, event).await,
+        }
+    };
+
+    emit("größe").await.unwrap();
+    emit("größe").await.unwrap();
+    let result = emit("globex").await;
+    assert!(matches!(result, Err(Error::IdTaken { .. })), "{result:?}");
+}
+
+fn component(shop: &Fixture) -> Component {
+    Component::new(&shop.name, "orders").outbox(&shop.outbox)
+}
+
+async fn emit_on_mongo(shop: &Fixture, event: Event) -> Result<()> {
+    let builder = Outbox::builder(shop.mongo(), component(shop), Settings::default());
+    let outbox = builder.open().await?;
+    let emitted = outbox.transaction(async move |tx| tx.emit(event.clone()).await);
+    emitted.await.map(drop)
+}
+
+async fn emit_on_sql<DB: SqlDatabase>(shop: &Fixture, event: Event) -> Result<()> {
+    let pool = Pool::<DB>::connect(&shop.url).await.unwrap();
+    let builder = SqlOutbox::builder(&pool, component(shop), Settings::default());
+    let outbox = builder.open().await?;
+    let mut transaction = pool.begin().await.unwrap();
+    outbox.emit(&mut transaction, event).await?;
+    transaction.commit().await.unwrap();
+    Ok(())
 }

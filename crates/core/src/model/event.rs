@@ -103,7 +103,7 @@ impl From<Change> for EventData {
 }
 
 impl EventData {
-    pub(crate) fn headers(&self) -> &Document {
+    pub fn headers(&self) -> &Document {
         match self {
             Self::Change(change) => &change.headers,
             Self::Named(named) => &named.headers,

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use toa_outbox_core::{
     error::{Error, Result},
     model::{canonical, json},
+    routing::tenant::TENANT_HEADER,
     util::clock::millis,
 };
 
@@ -349,8 +350,8 @@ impl Writer {
         }
     }
 
-    /// Returns whether the stored row with the id of `row` has the same name, key and payload, or
-    /// `None` if there is none.
+    /// Returns whether the stored row with the id of `row` has the same name, key, tenant and
+    /// payload, or `None` if there is none.
     pub async fn compare(
         &self,
         connection: &mut dyn Connection,
@@ -378,8 +379,9 @@ impl Writer {
             ),
         };
         let sql = format!(
-            "SELECT {}, {content}, not_before FROM {} WHERE {}",
+            "SELECT {}, {content}, not_before, {} FROM {} WHERE {}",
             list(["name", "msg_key"].map(|column| self.dialect.encode(column))),
+            self.dialect.encode("headers"),
             self.table,
             self.dialect.equals("event_id", &params.bind(&row.id))
         );
@@ -408,7 +410,12 @@ impl Writer {
         let is_same_key = stored
             .text_opt(1)
             .is_ok_and(|key| key == row.key.as_deref());
-        Ok(Some(is_same_name && is_same_key && is_same_content))
+        let is_same_tenant = stored
+            .text_opt(4)
+            .is_ok_and(|headers| tenant_in(headers) == tenant_in(row.headers.as_deref()));
+        Ok(Some(
+            is_same_name && is_same_key && is_same_tenant && is_same_content,
+        ))
     }
 
     /// Cancels the event `id` by deleting its row, if that is still new and scheduled for a future
@@ -459,6 +466,11 @@ impl Writer {
         let deleted = connection.update(&sql, NO_PARAMS).await;
         deleted.map_err(|error| store_error("pruning the inbox", &self.name, error))
     }
+}
+
+fn tenant_in(headers: Option<&str>) -> Option<serde_json::Value> {
+    let mut headers: serde_json::Value = serde_json::from_str(headers?).ok()?;
+    headers.as_object_mut()?.remove(TENANT_HEADER)
 }
 
 /// Ignores whitespace and the order of fields, but no digit of a number.
