@@ -404,10 +404,13 @@ impl Driver {
         } = state.partitions.entry(name);
         let sink = self.name();
         let partition = (name != WHOLE_SINK).then_some(name);
+        // Only a limited number of partitions have their own metrics. The others also share their
+        // throttle keys, or thousands of them could flood the log.
+        let own_name = has_metrics.then_some(name);
 
         match signal {
             Signal::Recovered => {
-                let key = format!("{name} recovered");
+                let key = format!("{own_name:?} recovered");
                 state.log_throttle.log(&key, |count| {
                     tracing::info!(sink, partition, count, "delivery recovered");
                 });
@@ -426,13 +429,7 @@ impl Driver {
                 // Workers watch this count, and regroup their queued messages when it changes.
                 state.openings += 1;
 
-                // Only a limited number of partitions have their own metrics. The others also share
-                // one throttle key, or thousands of them could flood the log.
-                let key = if *has_metrics {
-                    format!("{name} {reason}")
-                } else {
-                    String::new()
-                };
+                let key = own_name.map_or_else(String::new, |name| format!("{name} {reason}"));
                 // Round down to milliseconds for the log.
                 let retry_in = Duration::from_millis(retry_in.as_millis() as u64);
                 state.log_throttle.log_similar(&key, |count| {

@@ -23,10 +23,6 @@ impl Load {
             .fold(Self::default(), Add::add)
     }
 
-    pub(crate) fn is_empty(self) -> bool {
-        self.messages == 0
-    }
-
     pub(crate) fn exceeds(self, limit: Self) -> bool {
         self.messages > limit.messages || self.bytes > limit.bytes
     }

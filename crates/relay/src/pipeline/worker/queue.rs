@@ -255,9 +255,8 @@ impl Queue {
     pub(super) fn shed(&mut self, share: Load, driver: &Driver, jobs: &mut Jobs, now: Instant) {
         let mut load = Load::default();
         let is_beyond = |entry: &Entry| {
-            let is_first = load.is_empty();
             load = load + entry.load;
-            !is_first && load.exceeds(share)
+            load.exceeds(share)
         };
         let Some(kept) = self.entries.iter().position(is_beyond) else {
             return;

@@ -383,7 +383,8 @@ async fn slow_event_leaves_permits_to_polled_rows_of_others() {
         (Setup::new(10, 2).partition(by_event), secs(2)),
     ] {
         let outbox = with_exports(setup, |_| secs(1));
-        sleep(secs(3)).await;
+        // The relay passes over the backlog, and the concurrency ramps up.
+        sleep(secs(6)).await;
         for _ in 0..100 {
             outbox.seed(1);
             sleep(ms(300)).await;
@@ -404,7 +405,8 @@ async fn slow_event_keeps_its_pace_and_follows_a_recovery() {
 
     sleep(secs(60)).await;
     assert!(outbox.delivered() > 55 * 32, "{}", outbox.delivered());
-    outbox.wait_delivered(EXPORTS, secs(10)).await;
+    // At the concurrency limit, the remainder takes 26 s.
+    outbox.wait_delivered(EXPORTS, secs(30)).await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -60,6 +60,9 @@ const TICK: Duration = Duration::from_millis(50);
 /// How long the pump pauses for each row that it has read in vain.
 pub(super) const REREAD_PAUSE: Duration = Duration::from_micros(500);
 
+/// It pauses after each chunk of this many rows, as the relay's does.
+const CHUNK_ROWS: usize = 500;
+
 /// One call to the sink.
 #[derive(Clone, Debug)]
 pub(super) struct Call {
@@ -373,7 +376,10 @@ impl Simulation {
             let mut due: Vec<usize> = (0..rows.len()).filter(|&it| is_due(&rows[it])).collect();
             due.sort_by_key(|row| (row + lanes - first_lane) % lanes);
 
-            for row in due {
+            for (position, row) in due.into_iter().enumerate() {
+                if polls_retries && position % CHUNK_ROWS == 0 {
+                    self.pause_for_rereads().await;
+                }
                 if !self.wait_capacity().await {
                     start_lane = row % lanes;
                     break;
@@ -383,13 +389,14 @@ impl Simulation {
                     self.offer(row, PermitKind::Backlog);
                 }
             }
+            sleep(TICK).await;
+        }
+    }
 
-            let rereads = if polls_retries {
-                self.handle.take_rereads() as u32
-            } else {
-                0
-            };
-            sleep(TICK + REREAD_PAUSE * rereads).await;
+    async fn pause_for_rereads(&self) {
+        let rereads = self.handle.take_rereads() as u32;
+        if rereads > 0 {
+            sleep(REREAD_PAUSE * rereads).await;
         }
     }
 
