@@ -28,7 +28,8 @@ const STEPS: usize = 50;
 const STEP: Duration = Duration::from_millis(400);
 const EVENTS_PER_STEP: usize = 40;
 const STEPS_PER_KILL: usize = 12;
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(300);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(180);
+const REFUSALS: [u16; 4] = [401, 403, 429, 500];
 
 /// How long after a change a request may still use the former record.
 const GRACE_MILLIS: i64 = 5000;
@@ -231,9 +232,7 @@ fn script_replies(shop: &Fixture) -> Arc<AtomicBool> {
         let number = number_of(request);
         match kind_of(number) {
             Kind::Slow => Reply::Delayed(Duration::from_secs(2), Reply::status(204).into()),
-            Kind::Refusing if !flag.load(Relaxed) => {
-                Reply::status([400, 401, 429, 500][number % 4])
-            }
+            Kind::Refusing if !flag.load(Relaxed) => Reply::status(REFUSALS[number % 4]),
             _ => Reply::status(204),
         }
     });
@@ -244,7 +243,7 @@ async fn wait_owed(subjects: impl Iterator<Item = &Subject> + Clone, servers: &[
     eventually(DRAIN_TIMEOUT, "each endpoint has its events", async || {
         let requests = servers.iter().flat_map(|server| server.requests());
         let refused = servers.iter().flat_map(|server| {
-            [400, 401, 429, 500]
+            REFUSALS
                 .into_iter()
                 .flat_map(|status| server.requests_with_status(status))
         });

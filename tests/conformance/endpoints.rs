@@ -37,7 +37,8 @@ fn derived(id: &str, body: &[u8]) -> DerivedRow {
 
 #[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
 async fn derived_row_is_inserted_once_and_reads_back_unchanged() {
-    let database = Fixture::new().await.database;
+    let fixture = Fixture::new().await;
+    let database = &fixture.database;
     let store = database.store(FANOUT, StoreOptions::default());
     let ordered = false;
     store.init(InitOptions { ordered, ..INIT }).await.unwrap();
@@ -73,7 +74,8 @@ async fn derived_row_is_inserted_once_and_reads_back_unchanged() {
 
 #[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
 async fn table_of_endpoints_is_created_once_and_may_be_empty() {
-    let database = Fixture::new().await.database;
+    let fixture = Fixture::new().await;
+    let database = &fixture.database;
     for _ in 0..2 {
         database.create_endpoints("hooks").await.unwrap();
     }
@@ -91,7 +93,8 @@ async fn table_of_endpoints_is_created_once_and_may_be_empty() {
 
 #[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
 async fn standings_are_listed_by_id() {
-    let database = Fixture::new().await.database;
+    let fixture = Fixture::new().await;
+    let database = &fixture.database;
     for id in ["a", "A", "b"] {
         let new = doc! { "_id": id };
         let swap = database.swap_document("", Key::Standing(id), None, Some(&new), NO_DEADLINE);

@@ -200,7 +200,17 @@ fn parse_count(text: &str, min: u64) -> Result<u64, String> {
 fn parse_search(kind: ActionKind, fields: &Fields, show_payloads: bool) -> Result<Search> {
     let states = kind.states();
     let params = fields.filter(|name, _| Search::is_param(name));
-    let search = Search::parse(&params, states.first().copied(), show_payloads)?;
+    // An application that redelivers a row for its customer need not know what became of it.
+    let is_redelivery = kind == ActionKind::Replay
+        && ["id", "endpoint"]
+            .iter()
+            .all(|name| fields.get(name).is_some());
+    let default_state = if is_redelivery {
+        Some("all")
+    } else {
+        states.first().copied()
+    };
+    let search = Search::parse(&params, default_state, show_payloads)?;
 
     if let Some(state) = fields.get("state").filter(|state| !states.contains(state)) {
         let expected = format!("expected {} for this action", states.join(" or "));

@@ -45,17 +45,22 @@ impl View for RowPage {
     const PAGE: &str = "/rows";
 
     async fn load(console: &Console, fields: &Fields) -> Result<Self> {
-        fields.expect_only(&["id", "outbox"])?;
+        fields.expect_only(&["id", "outbox", "endpoint"])?;
         let id = fields
             .get_owned("id")
             .ok_or_else(|| invalid_arg("id", "", "expected a row id"))?;
         let outboxes = console.outboxes_with_rows().await?;
         let search = Search::parse(fields, None, console.privacy.show_payloads)?;
+        let filter = search.filter().clone();
         let operator = Operator {
             outboxes: search.resolve(&outboxes)?.outboxes(&outboxes),
             ..outboxes.operator()
         };
-        let rows = row_details(operator, &id).await?;
+        let mut rows = row_details(operator, &id).await?;
+        rows.retain(|row| {
+            let ids = filter.endpoint_ids(&row.outbox.table);
+            ids.is_none_or(|ids| ids.contains(&row.id))
+        });
 
         Ok(Self {
             // The buttons need the row id, and `id` may be that of a message.

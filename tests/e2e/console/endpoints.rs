@@ -1,7 +1,7 @@
 //! The deliveries of one endpoint, for its application and for an operator.
 
 use serde_json::Value;
-use test_support::{Fixture, store_test};
+use test_support::{Fixture, TIMEOUT, eventually, store_test};
 
 use super::{Console, WRITE_TOKEN, http::Client};
 
@@ -70,6 +70,23 @@ async fn application_pages_through_an_endpoint_and_redelivers_one_row() {
     console.wait_distinct("a", 1).await;
     console.fanout().wait_dead(259).await;
     assert_eq!(console.received("b").len(), 0);
+
+    console
+        .wait_listed("--endpoint a --state delivered", 1)
+        .await;
+    let again = format!("action=replay&endpoint=a&id={}", ids[0]);
+    client.post("/api/actions", &again).await;
+    eventually(TIMEOUT, "the row is sent again", async || {
+        console.received("a").len() == 2
+    })
+    .await;
+
+    for (endpoint, count) in [("a", 1), ("b", 0)] {
+        let found = console
+            .json(&format!("/api/row?endpoint={endpoint}&id={}", ids[0]))
+            .await;
+        assert_eq!(found.as_array().unwrap().len(), count);
+    }
 
     for path in ["/api/rows?endpoint=", "/api/rows?endpoint=a&endpoint=b"] {
         assert_eq!(client.get(path).await.status, 400, "{path}");

@@ -1,7 +1,7 @@
 //! Setting endpoints up, and listing and replaying their deliveries.
 
 use bson::doc;
-use test_support::{Fixture, Reply, store_test};
+use test_support::{Fixture, Reply, TIMEOUT, eventually, store_test};
 
 use super::{answer, register, shop};
 
@@ -29,11 +29,8 @@ async fn deliveries_are_listed_and_replayed_by_endpoint() {
         own[2..]
     );
     assert!(shop.list("--endpoint ab --state dead").await.is_empty());
-    assert!(
-        shop.list(&format!("--endpoint ab {}", own[0]))
-            .await
-            .is_empty()
-    );
+    let foreign = format!("list --endpoint ab {}", own[0]);
+    shop.assert_fails(&foreign, "no rows match").await;
 
     shop.hook.respond_with(|_| Reply::status(204));
     let foreign = shop
@@ -42,7 +39,10 @@ async fn deliveries_are_listed_and_replayed_by_endpoint() {
     assert_ne!(foreign.code, Some(0), "{foreign:#?}");
     shop.run(&format!("replay --endpoint a {}", own[0])).await;
 
-    let again = shop.requests("a").pop().unwrap();
+    let again = eventually(TIMEOUT, "the row is sent again", async || {
+        shop.requests("a").get(2).cloned()
+    })
+    .await;
     assert_eq!(again.header("toa-delivery"), "replay");
     assert!(
         first

@@ -159,6 +159,7 @@ async fn documented_privileges_cover_endpoints() {
         admin.execute("CREATE SCHEMA app").await;
         let tenant = admin.create_tenant("a").await;
         let mut admin = admin.with_endpoints("");
+        admin.config = admin.config.replace(&admin.component(), "app.orders");
         admin.run("init").await;
 
         let user = admin.create_user(&[]).await;

@@ -172,7 +172,10 @@ impl Candidate {
                 // These sinks had the outbox before the service embedded a relay, and keep it.
                 kept_by: record.discovered_by().to_vec(),
             })
-        } else if is_empty && record.is_none_or(|record| !record.is_used()) {
+        } else if is_empty
+            && !component.is_fanout()
+            && record.is_none_or(|record| !record.is_used())
+        {
             // A service flags its outbox as embedded before it writes the first row. Until then, it
             // is unknown whether a sidecar should relay it.
             Some(Exclusion::Empty)
