@@ -22,6 +22,9 @@ use crate::pipeline::driver::{Blocked, Driver, Group, LEASE_EXPIRED, Load, MIN_B
 /// How long retries give way to other messages, so that they too fill batches.
 const RETRY_YIELD: Duration = Duration::from_millis(2500);
 
+/// How long an overflowing queue gives way. It would otherwise take each slot that it frees.
+const SLOW_YIELD: Duration = Duration::from_secs(2);
+
 /// How long to collect messages before choosing a probe among them.
 const PROBE_DELAY: Duration = Duration::from_millis(50);
 
@@ -84,8 +87,17 @@ pub(super) struct Queue {
     served_at: Option<Instant>,
     /// Whether it goes next, before a batch of another queue can raise the batch size again.
     pub(super) is_bisecting: bool,
-    /// Whether its destination cannot keep up, so that it may hold only a share of the permits.
-    pub(super) is_slow: bool,
+    pace: Pace,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+enum Pace {
+    #[default]
+    Normal,
+    /// Its destination cannot keep up, so that it may hold only a share of the permits.
+    Slow,
+    /// It is slow, and has exceeded that share.
+    Overflowing,
 }
 
 impl Entry {
@@ -125,6 +137,10 @@ impl From<VecDeque<Entry>> for Queue {
 }
 
 impl Queue {
+    pub(super) fn is_slow(&self) -> bool {
+        self.pace != Pace::Normal
+    }
+
     /// Orders the queues by how long they have been waiting for their turn.
     pub(super) fn rank(&self, group: Group) -> impl Ord + use<> {
         let mut queued_at = self.entries.front().map(|entry| entry.queued_at);
@@ -132,7 +148,10 @@ impl Queue {
             queued_at = queued_at.map(|at| at + RETRY_YIELD);
         }
 
-        let waits_since = self.served_at.max(queued_at);
+        let mut waits_since = self.served_at.max(queued_at);
+        if self.pace == Pace::Overflowing {
+            waits_since = waits_since.map(|at| at + SLOW_YIELD);
+        }
         (!self.is_bisecting, waits_since, self.served_at)
     }
 
@@ -227,7 +246,7 @@ impl Queue {
         match blocked {
             Blocked::RateLimited(_) if turn.is_stopping => Fallback::GiveUp,
             Blocked::RateLimited(until) => Fallback::AwaitRate(until),
-            Blocked::Busy if turn.is_stopping && self.is_slow => Fallback::GiveUp,
+            Blocked::Busy if turn.is_stopping && self.is_slow() => Fallback::GiveUp,
             Blocked::Busy => Fallback::AwaitSlot,
             Blocked::Open(until) if self.awaits_probe(until, turn.now) => {
                 Fallback::AwaitProbe(until)
@@ -241,13 +260,13 @@ impl Queue {
     fn record_wait(&mut self, queued_at: Instant, turn: Turn<'_>) -> Option<Instant> {
         let wait = turn.now.saturating_duration_since(queued_at);
         if wait >= turn.max_wait {
-            self.is_slow = true;
+            self.pace = self.pace.max(Pace::Slow);
         } else if wait < turn.max_wait / RECOVERY_FACTOR {
-            self.is_slow = false;
+            self.pace = Pace::Normal;
         }
 
         // A slow queue that is left waiting at a shutdown gives up in its next turn.
-        (!self.is_slow || turn.is_stopping).then(|| queued_at + turn.max_wait)
+        (!self.is_slow() || turn.is_stopping).then(|| queued_at + turn.max_wait)
     }
 
     /// Defers the newest messages, which exceed `share`. The pump reads them again before the
@@ -261,6 +280,8 @@ impl Queue {
         let Some(kept) = self.entries.iter().position(is_beyond) else {
             return;
         };
+
+        self.pace = Pace::Overflowing;
 
         let first = &self.entries[0];
         let reason = driver.last_error(&first.message);

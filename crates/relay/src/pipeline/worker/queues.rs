@@ -193,7 +193,7 @@ impl<'a> Queues<'a> {
     fn split_slow(&mut self) -> bool {
         let mut has_split = false;
         for partition in self.by_partition.values_mut() {
-            if !partition.is_split && partition.queues.values().any(|queue| queue.is_slow) {
+            if !partition.is_split && partition.queues.values().any(|queue| queue.is_slow()) {
                 partition.is_split = true;
                 partition.regroup(self.driver);
                 has_split = true;
@@ -207,7 +207,7 @@ impl<'a> Queues<'a> {
         let partitions = self.by_partition.values_mut();
         let slow: Vec<_> = partitions
             .flat_map(|partition| partition.queues.values_mut())
-            .filter(|queue| queue.is_slow)
+            .filter(|queue| queue.is_slow())
             .collect();
         if slow.is_empty() {
             return;

@@ -385,9 +385,10 @@ async fn slow_event_leaves_permits_to_polled_rows_of_others() {
         let outbox = with_exports(setup, |_| secs(1));
         // The relay passes over the backlog, and the concurrency ramps up.
         sleep(secs(6)).await;
-        for _ in 0..100 {
+        // A sink that makes one call at a time can take no more beside the exports.
+        for _ in 0..20 {
             outbox.seed(1);
-            sleep(ms(300)).await;
+            sleep(ms(1300)).await;
         }
         sleep(max_wait).await;
 
