@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, mem, slice, sync::Arc};
 
 use toa_outbox_core::{
     error::{Error, Result},
-    model::endpoint::is_fanout,
+    model::sink::endpoint::is_fanout,
     routing::{component::Component, outbox_name::OutboxNames, selector::Selector},
     store::{DatabaseRef, open_store},
 };

@@ -5,7 +5,7 @@ use std::fmt;
 use base64::{Engine, engine::general_purpose::STANDARD};
 use toa_outbox_core::{
     error::{Error, Result},
-    model::endpoint::EndpointRecord,
+    model::sink::endpoint::EndpointRecord,
     routing::tenant::Tenant,
 };
 use uuid::Uuid;

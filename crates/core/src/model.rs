@@ -2,7 +2,6 @@
 
 pub mod backlog_limit;
 pub mod canonical;
-pub mod endpoint;
 pub mod entity_fields;
 pub mod event;
 pub mod extended_json;

@@ -6,10 +6,10 @@ use mongodb::{IndexModel, error::ErrorKind, options::ReadConcern};
 use toa_outbox_core::{
     error::{Result, mongo::codes::DUPLICATE_KEY},
     model::{
-        endpoint::{EndpointRecord, split_list},
         event::EventData,
         raw_event::RawEvent,
         row::{Row, RowId, now_millis},
+        sink::endpoint::{EndpointRecord, split_list},
     },
     routing::encoding::to_text,
     store::{

@@ -5,7 +5,7 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 use async_trait::async_trait;
 use toa_outbox_core::{
     error::{Error, Result},
-    model::{endpoint::is_fanout, issue::IssueKind, row::now_millis},
+    model::{issue::IssueKind, row::now_millis, sink::endpoint::is_fanout},
     routing::naming::{DEFAULT_OUTBOX, Naming},
     settings::Settings,
     store::{

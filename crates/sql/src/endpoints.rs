@@ -5,8 +5,8 @@ use bson::Bson;
 use toa_outbox_core::{
     error::Result,
     model::{
-        endpoint::{EndpointRecord, split_list},
         extended_json,
+        sink::endpoint::{EndpointRecord, split_list},
     },
     store::{
         StoreOptions,

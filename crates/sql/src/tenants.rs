@@ -12,7 +12,7 @@ use std::{
 use async_trait::async_trait;
 use toa_outbox_core::{
     error::Result,
-    model::endpoint::FANOUT_SUFFIX,
+    model::sink::endpoint::FANOUT_SUFFIX,
     routing::tenant::Tenant,
     store::{
         DatabaseRef,

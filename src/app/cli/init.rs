@@ -15,7 +15,7 @@ use clap::Args;
 use serde_json::{Value, json};
 use toa_outbox_core::{
     error::{Error, Result},
-    model::{endpoint::is_fanout, retention::Retention},
+    model::{retention::Retention, sink::endpoint::is_fanout},
     routing::{
         component::{Component, Origin},
         naming::{DEFAULT_OUTBOX, is_valid_name},

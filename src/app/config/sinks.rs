@@ -5,6 +5,8 @@
 //! the result of loading those keys, and can start the sink. The `amqp` setting configures the
 //! [default sink](super::default_sink).
 
+mod fan_out;
+
 use std::{sync::Arc, time::Duration};
 
 use config::{Map, Value as RawValue};
@@ -40,7 +42,7 @@ use toa_outbox_sinks::{
     kinds::{KINDS, Kind, OPTIONAL_KINDS},
 };
 
-use super::{endpoints, expressions::compile_filter};
+use super::expressions::compile_filter;
 
 /// The kind of the default sink.
 const DEFAULT_KIND: &str = "amqp";
@@ -180,7 +182,7 @@ pub(super) fn build_all(
             if others.any(|other| other.table == parts.table) {
                 return Err(section.error("endpoints", "another sink has these endpoints"));
             }
-            fan_out = Some(endpoints::split_off_fan_out(&mut sink, parts, &section)?);
+            fan_out = Some(fan_out::split_off(&mut sink, parts, &section)?);
         }
 
         for sink in fan_out.into_iter().chain([sink]) {
@@ -317,8 +319,7 @@ impl SinkTable {
         if self.order() != Order::Audit
             && *self.retry.get_or_insert(Retry::Webhook) != Retry::Forever
         {
-            self.dead_letter_ttl
-                .get_or_insert(endpoints::DEAD_LETTER_TTL);
+            self.dead_letter_ttl.get_or_insert(fan_out::DEAD_LETTER_TTL);
         }
     }
 

@@ -1,5 +1,7 @@
 //! Sink metadata that the relay and the registry share.
 
+pub mod endpoint;
+
 use serde::{Deserialize, Serialize};
 
 use super::{failure::Reason, transition::PARKED};

@@ -12,10 +12,10 @@ use crate::{
     error::{Error, Result},
     model::{
         canonical::short_digest,
-        endpoint::is_fanout,
         entity_fields::{EntityFields, TOA_FIELDS},
         event::event_name_error,
         route::NAMED_PREFIX,
+        sink::endpoint::is_fanout,
     },
     routing::{
         label::{

@@ -5,7 +5,7 @@
 use url::Url;
 
 use super::label::pattern;
-use crate::model::endpoint::{EndpointRecord, decode_secret, is_separator};
+use crate::model::sink::endpoint::{EndpointRecord, decode_secret, is_separator};
 
 const MAX_URL_BYTES: usize = 2048;
 const MAX_SECRETS: usize = 5;

@@ -1,8 +1,8 @@
 //! Derives the component name of an outbox that has no stored one.
 
 use crate::model::{
-    endpoint::{FANOUT_SUFFIX, is_fanout},
     event::event_name_error,
+    sink::endpoint::{FANOUT_SUFFIX, is_fanout},
 };
 
 const SUFFIX: &str = "_outbox";

@@ -6,7 +6,7 @@ use async_trait::async_trait;
 
 use crate::{
     error::Result,
-    model::{endpoint::EndpointRecord, event::NamedEvent, row::Sequence},
+    model::{event::NamedEvent, row::Sequence, sink::endpoint::EndpointRecord},
 };
 
 #[derive(Clone, Copy)]

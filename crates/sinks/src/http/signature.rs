@@ -9,7 +9,7 @@ use base64::{Engine, engine::general_purpose::STANDARD};
 use reqwest::header::HeaderMap;
 use toa_outbox_core::{
     error::BoxError,
-    model::{canonical::digest, endpoint::decode_secret},
+    model::{canonical::digest, sink::endpoint::decode_secret},
     routing::{cloud_event::escape, message::Message},
 };
 

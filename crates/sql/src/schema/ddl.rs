@@ -3,7 +3,7 @@
 use serde_json::json;
 use toa_outbox_core::{
     error::{Error, Result},
-    model::endpoint::{fanout_outbox, notice_outbox},
+    model::sink::endpoint::{fanout_outbox, notice_outbox},
     store::{
         DdlOptions,
         documents::outbox_id,

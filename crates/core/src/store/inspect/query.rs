@@ -18,10 +18,10 @@ use serde::Serialize;
 use super::{DeliveryState, RouteState, RowSummary, StateFilter, cause};
 use crate::{
     model::{
-        endpoint::{delivery_ids, is_fanout},
         event::EventKind,
         route::RouteId,
         row::{Date, RowRef},
+        sink::endpoint::{delivery_ids, is_fanout},
         transition::{DeadDelivery, SkipCause, SkippedDelivery},
     },
     routing::routes::matches_name,

@@ -12,7 +12,7 @@ use reqwest::{Proxy, Url, header::HeaderName};
 use serde_json::{Value, json};
 use toa_outbox_core::{
     error::Result,
-    model::endpoint::{FANOUT_SUFFIX, fanout_outbox},
+    model::sink::endpoint::{FANOUT_SUFFIX, fanout_outbox},
     routing::{format::Format, message::Message},
     settings::section::Section,
     sink::{DynSink, Sink},

@@ -17,8 +17,8 @@ use toa_outbox_core::{
     error::{Error, Result},
     model::{
         canonical::short_digest,
-        endpoint::{EndpointRecord, endpoint_key, notice_outbox},
         event::NamedEvent,
+        sink::endpoint::{EndpointRecord, endpoint_key, notice_outbox},
     },
     routing::tenant::TENANT_HEADER,
     store::{

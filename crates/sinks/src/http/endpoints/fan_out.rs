@@ -4,7 +4,7 @@ use std::{borrow::Cow, collections::HashMap, mem, sync::Arc};
 
 use toa_outbox_core::{
     error::Result,
-    model::endpoint::{EndpointRecord, fanout_outbox},
+    model::sink::endpoint::{EndpointRecord, fanout_outbox},
     routing::{
         encoding::Encoding,
         format::Format,

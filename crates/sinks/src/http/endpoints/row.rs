@@ -11,11 +11,11 @@ use toa_outbox_core::{
     error::BoxError,
     model::{
         canonical::{digest, short_digest},
-        endpoint::delivery_ids,
         event::NamedEvent,
         lane::LANES,
         payload::check_content_type,
         row::Sequence,
+        sink::endpoint::delivery_ids,
     },
     routing::{
         cloud_event::{escape, escape_controls},

@@ -1,6 +1,6 @@
 //! The statements with which an application saves and deletes its endpoints.
 
-use toa_outbox_core::{error::Result, model::endpoint::EndpointRecord};
+use toa_outbox_core::{error::Result, model::sink::endpoint::EndpointRecord};
 
 use super::{Inserted, Writer};
 use crate::{

@@ -6,7 +6,7 @@ use std::{borrow::Cow, ops::Range};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 
-use super::canonical::digest;
+use crate::model::canonical::digest;
 
 /// Ends the name of a fan-out outbox. Earlier releases discover no such name.
 pub const FANOUT_SUFFIX: &str = "_toa_fanout";
