@@ -362,3 +362,15 @@ async fn audit_log_is_paged_while_actions_are_added() {
     assert_eq!(rest.as_array().unwrap().len(), 1);
     assert_eq!(rest[0]["subject"], "sink shop, reason r0.");
 }
+
+#[store_test(mongodb, sqlite)]
+async fn replay_of_a_retrying_row_waits_for_its_next_attempt() {
+    let console = with_dead_letters(0).await;
+    console.publish_row().await;
+    let later = bson::DateTime::from_millis(test_support::now_millis() + 3_600_000);
+    let failed = state::retrying_fields("shop/*", later);
+    console.insert_with(events(1), failed).await;
+
+    let id = start(&console, "action=replay&sink=shop&state=retrying").await;
+    assert_eq!(result(&console, &id).await["outcome"], "1 delivered");
+}

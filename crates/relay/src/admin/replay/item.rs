@@ -59,11 +59,10 @@ impl PlanItem {
             .chunk_by(move |a, b| a.route.for_event(name) == b.route.for_event(name))
     }
 
-    /// Returns one route for each delivery that was changed.
-    pub(super) fn changed_routes(&self) -> impl Iterator<Item = &RouteId> {
+    /// Returns one step for each delivery that was changed.
+    pub(super) fn applied_steps(&self) -> impl Iterator<Item = &RouteStep> {
         self.deliveries()
             .filter_map(|steps| steps.iter().rfind(|step| step.is_applied))
-            .map(|step| &step.route)
     }
 
     pub(super) fn has_step(&self, predicate: impl Fn(&Step) -> bool) -> bool {

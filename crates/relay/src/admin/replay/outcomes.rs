@@ -9,6 +9,7 @@ use std::{
 
 use toa_outbox_core::{
     error::{Error, Result},
+    model::row::now_millis,
     store::{
         StoreRef,
         inspect::{RouteState, RowSummary},
@@ -18,7 +19,12 @@ use toa_outbox_core::{
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use super::{Plan, item::PlanItem, spool::Spool};
+use super::{
+    Plan,
+    item::{PlanItem, RouteStep},
+    spool::Spool,
+    steps::Step,
+};
 use crate::admin::{Terms, limits::POLL_INTERVAL};
 
 /// The number of replayed deliveries in each state.
@@ -90,7 +96,7 @@ impl Outcomes {
 
     /// Counts the changed deliveries of `item`. A missing row was delivered and has expired.
     fn add(&mut self, item: &PlanItem, row: Option<&RowSummary>) {
-        for route in item.changed_routes() {
+        for RouteStep { route, step, .. } in item.applied_steps() {
             match row.map_or(RouteState::Delivered, |row| row.state(route)) {
                 RouteState::Delivered => self.delivered += 1,
                 RouteState::Dead(dead) => {
@@ -100,6 +106,13 @@ impl Outcomes {
                 RouteState::Skipped(skipped) => {
                     self.skipped += 1;
                     self.problem = Some(format!("was skipped: {}", skipped.cause.as_str()));
+                }
+                // It keeps its former error, and is due until it has failed again.
+                RouteState::Outstanding(entry)
+                    if matches!(step, Step::ClearBackoff)
+                        && entry.next_attempt_at <= Some(now_millis()) =>
+                {
+                    self.pending += 1;
                 }
                 RouteState::Outstanding(entry) if entry.error.is_some() => self.retrying += 1,
                 RouteState::Unattempted | RouteState::Outstanding(_) => self.pending += 1,
