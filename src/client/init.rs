@@ -40,6 +40,7 @@ pub async fn init(
 
     let author = Author::Init {
         name: None,
+        default_name: None,
         is_chosen: true,
     };
     let manifest = registry

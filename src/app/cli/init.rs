@@ -578,7 +578,8 @@ impl Initializer<'_> {
         let former_name = before.and_then(|manifest| manifest.name());
         let first_name = former_name.is_none().then(|| outbox.component.id());
         let author = Author::Init {
-            name: args.name.as_deref().or(first_name.as_deref()),
+            name: args.name.as_deref(),
+            default_name: first_name.as_deref(),
             // An outbox that was merely discovered may be a copy, whose rows must not start to
             // expire.
             is_chosen: outbox.is_chosen,

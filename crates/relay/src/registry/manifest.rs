@@ -50,9 +50,25 @@ pub enum Author<'a> {
     Init {
         /// Replaces the stored name.
         name: Option<&'a str>,
+        /// For an outbox that has no name when the manifest is written. A relay may have restored
+        /// one since the command read the registry.
+        default_name: Option<&'a str>,
         /// `false` if the operator did not select the outbox, so `init` merely discovered it.
         is_chosen: bool,
     },
+}
+
+impl<'a> Author<'a> {
+    /// Returns the name that the author proposes.
+    fn name(self) -> Option<&'a str> {
+        match self {
+            Self::Discovery => None,
+            Self::Declaration(name) => Some(name),
+            Self::Init {
+                name, default_name, ..
+            } => name.or(default_name),
+        }
+    }
 }
 
 /// An update of a manifest, and the facts that it is based on.
@@ -95,13 +111,14 @@ impl Update<'_> {
             .namespace
             .get_or_insert_with(|| self.namespace.clone());
 
-        let first_name = match self.author {
-            Author::Init {
-                name: Some(name), ..
-            } => return manifest.rename(name),
-            Author::Declaration(name) => Some(name.to_owned()),
-            Author::Init { name: None, .. } | Author::Discovery => self.derived_name.clone(),
-        };
+        if let Author::Init {
+            name: Some(name), ..
+        } = self.author
+        {
+            return manifest.rename(name);
+        }
+        let proposed = self.author.name().map(str::to_owned);
+        let first_name = proposed.or_else(|| self.derived_name.clone());
         if manifest.name().is_none() {
             manifest.name = Nullable::or_null(first_name);
         }
@@ -515,10 +532,7 @@ impl Registry {
 
         // A new name must not cost a sink its routes, unless the outbox has never had an event.
         let is_used = snapshot.outbox(outbox).is_some_and(OutboxRecord::is_used);
-        if let Author::Declaration(name)
-        | Author::Init {
-            name: Some(name), ..
-        } = author
+        if let Some(name) = author.name()
             && let Err(error) = snapshot.check_rename(outbox, name)
             && (is_used || store.has_rows().await?)
         {
@@ -531,11 +545,9 @@ impl Registry {
             Some(manifest) if manifest.is_settled() => None,
             _ => Some(store.finished_rows().await?),
         };
-        let derived_name = match author {
-            Author::Init { name: None, .. } | Author::Discovery => {
-                self.own_name(outbox, snapshot).await?
-            }
-            Author::Init { name: Some(_), .. } | Author::Declaration(_) => None,
+        let derived_name = match author.name() {
+            Some(_) => None,
+            None => self.own_name(outbox, snapshot).await?,
         };
         let update = Update {
             author,
@@ -587,6 +599,7 @@ mod tests {
     const HOUR: Retention = Retention::For(Duration::from_secs(3600));
     const INIT: Author<'_> = Author::Init {
         name: None,
+        default_name: None,
         is_chosen: true,
     };
 
@@ -677,9 +690,16 @@ mod tests {
         let by = |author| update(author, None, FinishedRows::None);
         let record = written(&[by(Author::Discovery), by(Author::Declaration("a.b"))]);
         assert_eq!(parse(&record).name().unwrap(), "tea.pots");
-        let name = Some("a.b");
-        let is_chosen = true;
-        let record = written(&[by(Author::Discovery), by(Author::Init { name, is_chosen })]);
+        let init = |name, default_name| {
+            by(Author::Init {
+                name,
+                default_name,
+                is_chosen: true,
+            })
+        };
+        let record = written(&[by(Author::Discovery), init(None, Some("a.b"))]);
+        assert_eq!(parse(&record).name().unwrap(), "tea.pots");
+        let record = written(&[by(Author::Discovery), init(Some("a.b"), None)]);
         assert_eq!(parse(&record).name().unwrap(), "a.b");
 
         let former = parse(&written(&[by(Author::Discovery)]));

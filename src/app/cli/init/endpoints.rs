@@ -37,15 +37,13 @@ impl Initializer<'_> {
         let name = declared.map(|component| component.id());
         let author = Author::Init {
             name: name.as_deref(),
+            default_name: None,
             is_chosen: true,
         };
+        // `--retention` is meant for the outboxes that the command selects.
+        let retention = self.config.settings.retention.filter(|_| before.is_none());
         let manifest = Registry::new(self.database)
-            .write_manifest(
-                &*store,
-                self.snapshot,
-                author,
-                self.config.settings.retention,
-            )
+            .write_manifest(&*store, self.snapshot, author, retention)
             .await?;
         match manifest.retention() {
             Some(retention) => store::try_set_retention(&*store, retention).await,
