@@ -80,6 +80,15 @@ pub(crate) async fn inspect(
         // empty if the server is unreachable.
         inspection.load(database, config, only, &mut probes).await?;
 
+        // With tenants, each has its own endpoints, and the home has none.
+        if config.directory(database)?.is_none() {
+            for subject in config.endpoint_tables() {
+                if let Err(error) = database.check_endpoints(&subject).await {
+                    probes.push(Probe::Failed { subject, error });
+                }
+            }
+        }
+
         // A sidecar needs the change stream, so try to open one. It is not needed if `defer` leaves
         // all rows to the pump, if the settings are those of a service that relays its own rows, or
         // if the database has no streams.

@@ -40,7 +40,7 @@ use crate::error::MongoErrorExt;
 
 const GROUPS_COLLECTION: &str = "outbox_members";
 
-const STANDINGS_COLLECTION: &str = "outbox_endpoints";
+pub(crate) const STANDINGS_COLLECTION: &str = "outbox_endpoints";
 
 /// Has one document per instance, sink and minute:
 /// `{ _id: { instance, sink, minute }, at, delivered, failed, lagMillis }`.

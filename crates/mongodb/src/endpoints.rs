@@ -9,7 +9,7 @@ use toa_outbox_core::{
         event::EventData,
         raw_event::RawEvent,
         row::{Row, RowId, now_millis},
-        sink::endpoint::{EndpointRecord, split_list},
+        sink::endpoint::{EndpointRecord, fanout_outbox, notice_outbox, split_list},
     },
     routing::encoding::to_text,
     store::{
@@ -24,7 +24,9 @@ use crate::{
         clients::MongoDatabase,
         request::{fetch_all, majority_collection, timed},
     },
+    documents::STANDINGS_COLLECTION,
     error::store_error,
+    schema::access::{self, WriteKind},
 };
 
 #[async_trait]
@@ -61,6 +63,21 @@ impl EndpointStore for MongoDatabase {
         timed(&endpoints, "indexing the endpoints", request)
             .await
             .map(drop)
+    }
+
+    async fn check_endpoints(&self, table: &str) -> Result<()> {
+        self.find_endpoints(table, EndpointQuery::Ids(&[""]))
+            .await?;
+
+        let database = self.database();
+        for collection in [
+            &fanout_outbox(table),
+            &notice_outbox(table),
+            STANDINGS_COLLECTION,
+        ] {
+            access::check(&database, collection, WriteKind::Upsert).await?;
+        }
+        access::check(&database, STANDINGS_COLLECTION, WriteKind::Remove).await
     }
 
     async fn insert_missing(&self, outbox: &str, rows: Vec<DerivedRow>) -> Result<()> {

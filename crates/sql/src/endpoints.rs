@@ -6,7 +6,7 @@ use toa_outbox_core::{
     error::Result,
     model::{
         extended_json,
-        sink::endpoint::{EndpointRecord, split_list},
+        sink::endpoint::{EndpointRecord, fanout_outbox, notice_outbox, split_list},
     },
     store::{
         StoreOptions,
@@ -44,22 +44,41 @@ impl EndpointStore for SqlHandle {
 
         let mut params = Params::default();
         let sql = format!(
-            "SELECT id, tenant, url, secrets, events, {}, revision FROM {} WHERE {column} IN ({})",
+            "SELECT id, tenant, url, secrets, events, {}, revision FROM {} WHERE {} IN ({})",
             self.dialect
                 .cast("CASE WHEN enabled THEN 1 ELSE 0 END", "bigint"),
             self.dialect.quote(table),
+            // The application's column may be a number or a UUID, which a value need not be.
+            self.dialect.cast(column, "text"),
             params.bind_all(values),
         );
         let records = self
             .query("reading endpoints", table, &sql, &params)
             .await?;
-        Ok(records.iter().filter_map(decode).collect())
+        records
+            .iter()
+            .filter_map(|it| decode(it).transpose())
+            .collect()
     }
 
     async fn create_endpoints(&self, table: &str) -> Result<()> {
         TableName::parse(table)?;
         self.ensure(Section::Endpoints, table, IfIncomplete::Create)
             .await
+    }
+
+    async fn check_endpoints(&self, table: &str) -> Result<()> {
+        self.find_endpoints(table, EndpointQuery::Ids(&[""]))
+            .await?;
+        for outbox in [fanout_outbox(table), notice_outbox(table)] {
+            let quoted = self.dialect.quote(&outbox);
+            let sql = format!(
+                "EXPLAIN INSERT INTO {quoted} (name) SELECT name FROM {quoted} WHERE 1 = 0"
+            );
+            let mut session = self.session("checking privileges", &outbox).await?;
+            session.script(&sql).await?;
+        }
+        Ok(())
     }
 
     async fn insert_missing(&self, outbox: &str, mut rows: Vec<DerivedRow>) -> Result<()> {
@@ -114,17 +133,25 @@ fn encode(row: DerivedRow, params: &mut Params) -> String {
     format!("({})", list(values))
 }
 
-/// Returns `None` if the id or the tenant is unreadable, so that no query can have asked for it.
-fn decode(record: &Record) -> Option<EndpointRecord> {
+/// Returns `None` if the id or the tenant is null, so that no event can be for it.
+fn decode(record: &Record) -> Result<Option<EndpointRecord>> {
+    let identifier = |column| match record.int(column) {
+        Ok(number) => Ok(Some(number.to_string())),
+        Err(_) => record.text_opt(column).map(|text| text.map(str::to_owned)),
+    };
+    let Some((id, tenant)) = identifier(0)?.zip(identifier(1)?) else {
+        return Ok(None);
+    };
+
     let text = |column| record.text(column).unwrap_or_default();
-    Some(EndpointRecord {
-        id: record.text(0).ok()?.to_owned(),
-        tenant: record.text(1).ok()?.to_owned(),
+    Ok(Some(EndpointRecord {
+        id,
+        tenant,
         url: text(2).to_owned(),
         secrets: split_list(text(3)),
         events: split_list(text(4)),
-        is_enabled: record.flag(5).ok()?,
-        revision: text(6).to_owned(),
+        is_enabled: record.flag(5)?,
+        revision: identifier(6).ok().flatten().unwrap_or_default(),
         invalid_field: record.text(4).is_err().then_some("events"),
-    })
+    }))
 }

@@ -51,14 +51,17 @@ impl View for RowPage {
             .ok_or_else(|| invalid_arg("id", "", "expected a row id"))?;
         let outboxes = console.outboxes_with_rows().await?;
         let search = Search::parse(fields, None, console.privacy.show_payloads)?;
-        let filter = search.filter().clone();
+        let search = search
+            .resolve(&outboxes)?
+            .of_present_owner(&outboxes)
+            .await?;
         let operator = Operator {
-            outboxes: search.resolve(&outboxes)?.outboxes(&outboxes),
+            outboxes: search.outboxes(&outboxes),
             ..outboxes.operator()
         };
         let mut rows = row_details(operator, &id).await?;
         rows.retain(|row| {
-            let ids = filter.endpoint_ids(&row.outbox.table);
+            let ids = search.filter().endpoint_ids(&row.outbox.table);
             ids.is_none_or(|ids| ids.contains(&row.id))
         });
 

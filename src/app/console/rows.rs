@@ -80,7 +80,10 @@ impl View for Rows {
         let registry = load_registry(&console.database, &outboxes.handles).await?;
 
         let search = Search::parse(fields, None, console.privacy.show_payloads)?;
-        let search = search.resolve(&outboxes)?;
+        let search = search
+            .resolve(&outboxes)?
+            .of_present_owner(&outboxes)
+            .await?;
         check_params(fields, search.filter())?;
         let after: Option<Cursor> = fields.get("after").map(str::parse).transpose()?;
         let effort = fields.parse_field("scan", parse_effort)?;

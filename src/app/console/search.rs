@@ -2,8 +2,11 @@
 
 use toa_outbox_core::{
     error::Result,
-    model::{route::RouteId, row::Date},
-    store::inspect::{RowQuery, StateFilter},
+    model::{route::RouteId, row::Date, sink::endpoint::endpoints_of},
+    store::{
+        endpoints::EndpointQuery,
+        inspect::{RowQuery, StateFilter},
+    },
 };
 use toa_outbox_relay::admin::{OutboxHandle, invalid_arg};
 
@@ -93,6 +96,25 @@ impl Search {
         }
         for (outbox, ..) in &mut self.filter.dead_letters {
             *outbox = outboxes.table("dead_letter", outbox)?;
+        }
+        Ok(self)
+    }
+
+    /// Leaves out the deliveries of another tenant's deleted endpoint whose id has been reused. An
+    /// application shows the result to the customer who has the endpoint now.
+    pub(super) async fn of_present_owner(mut self, outboxes: &Outboxes) -> Result<Self> {
+        let Some(id) = self.params.get("endpoint") else {
+            return Ok(self);
+        };
+
+        let handles = self.outboxes(outboxes).iter();
+        for table in handles.filter_map(|outbox| endpoints_of(outbox.name())) {
+            let query = EndpointQuery::Ids(&[id]);
+            let records = outboxes.database.find_endpoints(table, query).await?;
+            if let Some(record) = records.into_iter().find(|record| record.id == id) {
+                self.filter.endpoint_tenant = Some(record.tenant);
+                break;
+            }
         }
         Ok(self)
     }

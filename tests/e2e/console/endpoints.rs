@@ -92,3 +92,24 @@ async fn application_pages_through_an_endpoint_and_redelivers_one_row() {
         assert_eq!(client.get(path).await.status, 400, "{path}");
     }
 }
+
+#[store_test(mongodb, postgres)]
+async fn reused_id_does_not_show_the_deliveries_of_its_former_tenant() {
+    let console = with_dead_letters(1).await;
+    let former = console.list_ids("--endpoint a").await.remove(0);
+    console.delete_endpoint("a").await;
+    console
+        .save_endpoint(&console.endpoint("a", "globex"))
+        .await;
+    console.emit_for("globex", "placed", 1).await;
+    console.wait_distinct("a", 1).await;
+
+    let page = console.json("/api/rows?endpoint=a").await;
+    let rows = page["rows"].as_array().unwrap();
+    assert_eq!(rows.len(), 1);
+    assert_ne!(rows[0]["id"], former);
+    let found = console
+        .json(&format!("/api/row?endpoint=a&id={former}"))
+        .await;
+    assert!(found.as_array().unwrap().is_empty(), "{found}");
+}

@@ -158,3 +158,23 @@ async fn backlog_of_a_slow_endpoint_does_not_delay_another() {
             .await;
     }
 }
+
+#[store_test(sqlite)]
+async fn long_retry_after_holds_an_endpoint_for_only_a_minute() {
+    let shop = shop("").await;
+    register(&shop, "busy", "acme").await;
+    answer(
+        &shop,
+        "busy",
+        Reply::with_header(429, "retry-after", "3600"),
+    );
+    let _sidecar = shop.start().ready().await;
+
+    shop.emit_for("acme", "placed", 1).await;
+    wait_error(&shop, "busy", "429").await;
+    let output = shop.run("list --endpoint busy").await.text();
+    assert!(
+        !output.contains("due in 59m") && !output.contains("due in 1h"),
+        "{output}"
+    );
+}

@@ -1,7 +1,7 @@
 //! Setting endpoints up, and listing and replaying their deliveries.
 
 use bson::doc;
-use test_support::{Fixture, Reply, TIMEOUT, eventually, store_test};
+use test_support::{Fixture, Reply, SECRET, TIMEOUT, eventually, store_test};
 
 use super::{answer, register, shop};
 
@@ -114,4 +114,89 @@ async fn relay_without_the_sink_leaves_its_rows_alone() {
         1
     );
     assert_eq!(fanout.unpublished().await, 1);
+}
+
+#[store_test(mongodb, sqlite)]
+async fn retention_of_another_outbox_leaves_that_of_the_deliveries() {
+    let shop = shop("").await;
+    shop.run("init webhook_endpoints_toa_fanout --retention 30d")
+        .await;
+    shop.run(&["init", &shop.outbox, "--retention", "1h"]).await;
+
+    let output = shop.run("init webhook_endpoints_toa_fanout").await.text();
+    assert!(output.contains("kept for 30d"), "{output}");
+}
+
+#[store_test(mongodb, postgres)]
+async fn sink_for_notices_is_healthy_before_the_first() {
+    let shop = shop("").await;
+    let shop = shop.with_sink("app", "events = ['*.webhook_endpoints.disabled']");
+    shop.emit_for("acme", "placed", 1).await;
+    let _sidecar = shop.start().ready().await;
+
+    eventually(TIMEOUT, "every sink is healthy", async || {
+        let output = shop.try_run("status").await.text();
+        output.contains("No issues").then_some(()).ok_or(output)
+    })
+    .await;
+}
+
+#[store_test(postgres, mysql)]
+async fn check_needs_each_privilege_on_the_endpoints() {
+    let admin = shop("").await;
+    let mut relay = admin.clone();
+    let user = relay.switch_user("SELECT, UPDATE, DELETE").await;
+    let grant = async |table: &str| {
+        admin
+            .execute(&format!("GRANT INSERT ON {table} TO {user}"))
+            .await;
+    };
+    for outbox in [
+        &admin.outbox,
+        "webhook_endpoints_toa_fanout",
+        "webhook_endpoints_outbox",
+    ] {
+        grant(&format!("{outbox}_deliveries")).await;
+    }
+    grant("outbox_meta").await;
+
+    for outbox in ["webhook_endpoints_toa_fanout", "webhook_endpoints_outbox"] {
+        let output = relay.try_run("check").await.assert_code(1);
+        assert!(output.line("denied").contains(outbox), "{output:?}");
+        grant(outbox).await;
+    }
+    relay.run("check").await;
+}
+
+#[store_test(postgres)]
+async fn check_reports_secrets_that_anyone_can_read() {
+    let shop = shop("").await;
+    shop.execute("GRANT SELECT ON webhook_endpoints TO PUBLIC")
+        .await;
+    shop.assert_fails(
+        "check",
+        "REVOKE ALL ON public.webhook_endpoints FROM PUBLIC",
+    )
+    .await;
+}
+
+#[store_test(sql, every_store)]
+async fn table_of_the_application_may_have_numbers_and_arrays() {
+    let shop = Fixture::empty().await.with_endpoints("");
+    let statements = format!(
+        "CREATE TABLE webhook_endpoints (id bigint PRIMARY KEY, tenant integer, url text, \
+         secrets text, events text, enabled boolean, revision integer); \
+         INSERT INTO webhook_endpoints VALUES (7, 42, '{}', '{{{SECRET}}}', '[\"{}.*\"]', true, 1)",
+        shop.hook.url("/7"),
+        shop.component(),
+    );
+    shop.execute(&statements).await;
+    let shop = shop.init().await;
+    shop.emit_for("acme", "placed", 1).await;
+    let ids = shop.emit_for("42", "placed", 1).await;
+
+    let _sidecar = shop.start().ready().await;
+    shop.wait_received("7", &ids).await;
+    shop.wait_published().await;
+    assert_eq!(shop.received("7").len(), 1);
 }

@@ -183,4 +183,10 @@ async fn documented_privileges_cover_endpoints() {
     relay.wait_distinct("app", 1).await;
     sidecar.wait_for_log("endpoint disabled").await;
     tenant.fanout().wait_dead(1).await;
+
+    let output = relay.tenant("a").try_run("check").await.text();
+    assert!(
+        !output.contains("authorized") && !output.contains("denied"),
+        "{output}"
+    );
 }

@@ -28,6 +28,10 @@ pub trait EndpointStore: Send + Sync {
     /// Creates the table and its index. Idempotent.
     async fn create_endpoints(&self, table: &str) -> Result<()>;
 
+    /// Fails unless this user can read the table, and write what the relay derives from it. Changes
+    /// nothing.
+    async fn check_endpoints(&self, table: &str) -> Result<()>;
+
     /// Inserts those of `rows` whose ids are new to `outbox`. They are due at once. Afterwards all
     /// of them are durable.
     async fn insert_missing(&self, outbox: &str, rows: Vec<DerivedRow>) -> Result<()>;

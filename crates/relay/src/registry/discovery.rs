@@ -4,6 +4,7 @@
 use futures::{StreamExt, stream};
 use toa_outbox_core::{
     error::Result,
+    model::sink::endpoint::{fanout_outbox, is_fanout},
     routing::component::Component,
     store::{DatabaseRef, FinishedRows, KnownSchema, SampledContents, StoreOptions},
     telemetry::command::CliCommand,
@@ -138,6 +139,12 @@ impl Exclusion {
     }
 }
 
+/// Returns `true` for the two outboxes of a table of endpoints, which no service relays.
+fn is_written_by_relay(outbox: &str, registry: &RegistrySnapshot) -> bool {
+    let has_fanout = |table| registry.outbox(&fanout_outbox(table)).is_some();
+    is_fanout(outbox) || outbox.strip_suffix("_outbox").is_some_and(has_fanout)
+}
+
 fn except(sinks: &[String]) -> String {
     match sinks {
         [] => String::new(),
@@ -173,7 +180,7 @@ impl Candidate {
                 kept_by: record.discovered_by().to_vec(),
             })
         } else if is_empty
-            && !component.is_fanout()
+            && !is_written_by_relay(&outbox, registry)
             && record.is_none_or(|record| !record.is_used())
         {
             // A service flags its outbox as embedded before it writes the first row. Until then, it

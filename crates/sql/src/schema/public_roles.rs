@@ -4,7 +4,7 @@
 //! grants are revoked from whatever is created, and reported on what exists already. They are no
 //! part of the stored format, so this is not a migration.
 
-use toa_outbox_core::{error::Result, store::check::Exposure};
+use toa_outbox_core::{error::Result, model::sink::endpoint::endpoints_of, store::check::Exposure};
 
 use super::section::Section;
 use crate::{
@@ -92,13 +92,16 @@ impl SqlHandle {
         Ok(objects)
     }
 
-    /// Finds the public roles that have a privilege on the tables of `outbox`, on the registry, or
-    /// on an inbox in their schema.
+    /// Finds the public roles that have a privilege on the tables of `outbox`, on the registry, on
+    /// an inbox in their schema, or on the endpoints whose fan-out it is.
     pub(super) async fn find_public_roles(&self, outbox: &str) -> Result<Option<Exposure>> {
         let mut objects = Objects::default();
         objects.add(Section::Meta, None, META);
         objects.add(Section::Outbox, None, outbox);
         objects.add(Section::Keys, None, outbox);
+        if let Some(table) = endpoints_of(outbox) {
+            objects.add(Section::Endpoints, None, table);
+        }
 
         let sql = FIND
             .replace("{tables}", &literals(&objects.tables))

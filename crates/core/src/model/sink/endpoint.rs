@@ -32,8 +32,9 @@ pub struct EndpointRecord {
     pub invalid_field: Option<&'static str>,
 }
 
+/// Includes the punctuation of arrays in JSON and in PostgreSQL.
 pub(crate) fn is_separator(c: char) -> bool {
-    c.is_whitespace() || c == ','
+    c.is_whitespace() || ",[]{}\"".contains(c)
 }
 
 /// Splits a list that is stored as one text.
@@ -61,8 +62,14 @@ pub fn notice_outbox(endpoints: &str) -> String {
     format!("{endpoints}_outbox")
 }
 
+/// Returns the table of endpoints whose fan-out `outbox` is, if it is one.
+pub fn endpoints_of(outbox: &str) -> Option<&str> {
+    let table = outbox.strip_suffix(FANOUT_SUFFIX);
+    table.filter(|table| !table.is_empty())
+}
+
 pub fn is_fanout(outbox: &str) -> bool {
-    outbox.len() > FANOUT_SUFFIX.len() && outbox.ends_with(FANOUT_SUFFIX)
+    endpoints_of(outbox).is_some()
 }
 
 /// Returns a short ASCII name for an endpoint, without a colon: its `id`, or else a digest.
@@ -77,9 +84,15 @@ pub fn endpoint_key(id: &str) -> Cow<'_, str> {
 
 /// Returns the range that has the row ids of all deliveries to an endpoint, and of no others. Each
 /// starts with the start of the range.
-pub fn delivery_ids(endpoint: &str) -> Range<String> {
-    let key = endpoint_key(endpoint);
-    format!("{key}:")..format!("{key};")
+///
+/// With a `tenant`, the range leaves out those of an earlier endpoint of another tenant that had the
+/// same id.
+pub fn delivery_ids(endpoint: &str, tenant: Option<&str>) -> Range<String> {
+    let mut prefix = endpoint_key(endpoint).into_owned();
+    if let Some(tenant) = tenant {
+        prefix = format!("{prefix}:{}", hex::encode(&digest(tenant.as_bytes())[..6]));
+    }
+    format!("{prefix}:")..format!("{prefix};")
 }
 
 #[cfg(test)]
@@ -93,10 +106,14 @@ mod tests {
         fn range_has_only_the_deliveries_of_its_endpoint(
             own in "[ab:;~é-]{1,3}",
             other in "[ab:;~é-]{1,3}",
+            tenants in ["[xy]", "[xy]"],
             suffix in "[0-9a-f]{1,4}",
         ) {
-            let id = delivery_ids(&other).start + &suffix;
-            prop_assert_eq!(delivery_ids(&own).contains(&id), own == other);
+            let id = delivery_ids(&other, Some(&tenants[1])).start + &suffix;
+            prop_assert_eq!(delivery_ids(&own, None).contains(&id), own == other);
+
+            let is_own = own == other && tenants[0] == tenants[1];
+            prop_assert_eq!(delivery_ids(&own, Some(&tenants[0])).contains(&id), is_own);
         }
     }
 }

@@ -80,6 +80,8 @@ pub struct RowQuery {
     pub key: Option<String>,
     /// Only the deliveries to the endpoint with this id.
     pub endpoint: Option<String>,
+    /// Only those that it got while it belonged to this tenant.
+    pub endpoint_tenant: Option<String>,
     /// Only rows that match this MongoDB filter.
     pub condition: Option<Document>,
     /// Maximum number of rows, or 0 for no limit; ignored if ids are given.
@@ -307,8 +309,8 @@ impl RowQuery {
         self
     }
 
-    /// Without a state, a lookup by id, key, endpoint or field covers all of them, since the user does not
-    /// know what became of the event. `replay` and `discard` have their own default.
+    /// Without a state, a lookup by id, key, endpoint or field covers all of them, since the user
+    /// does not know what became of the event. `replay` and `discard` have their own default.
     pub fn state(&self) -> StateFilter {
         let is_lookup = !self.ids.is_empty()
             || self.key.is_some()
@@ -341,7 +343,7 @@ impl RowQuery {
     /// Returns the range of ids that the filter's endpoint has in `outbox`. It is empty unless that
     /// is a fan-out outbox.
     pub fn endpoint_ids(&self, outbox: &str) -> Option<Range<String>> {
-        let ids = delivery_ids(self.endpoint.as_deref()?);
+        let ids = delivery_ids(self.endpoint.as_deref()?, self.endpoint_tenant.as_deref());
         Some(if is_fanout(outbox) {
             ids
         } else {

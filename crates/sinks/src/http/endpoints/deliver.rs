@@ -43,6 +43,9 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a request's outcome may wait for the standing to be stored.
 const STANDING_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The longest `Retry-After` that is honored. The customer may change the URL in the meantime.
+const MAX_PAUSE: Duration = Duration::from_secs(60);
+
 type Sent = Result<Outcome, BatchError>;
 
 pub(super) struct Deliver {
@@ -166,9 +169,12 @@ impl Deliver {
                 }
                 Ok(Outcome::Throttled {
                     reason,
-                    retry_after: delay @ Some(_),
+                    retry_after: Some(delay),
                     ..
-                }) => (Evidence::Failed, Err(BatchError::throttled(reason, delay))),
+                }) => {
+                    let delay = Some(delay.min(MAX_PAUSE));
+                    (Evidence::Failed, Err(BatchError::throttled(reason, delay)))
+                }
                 sent => (Evidence::Failed, sent),
             };
             self.record(&directory, &endpoint, message, evidence).await;

@@ -5,12 +5,7 @@ use std::{borrow::Cow, collections::HashMap, mem, sync::Arc};
 use toa_outbox_core::{
     error::Result,
     model::sink::endpoint::{EndpointRecord, fanout_outbox},
-    routing::{
-        encoding::Encoding,
-        format::Format,
-        message::Message,
-        tenant::{NO_TENANT, Tenant},
-    },
+    routing::{encoding::Encoding, format::Format, message::Message, tenant::Tenant},
     sink::{BatchError, Limits, Outcome, Sink},
     store::{
         Database,
@@ -19,6 +14,9 @@ use toa_outbox_core::{
 };
 
 use super::{Source, row::Template, to_batch_error};
+
+const NO_TENANT: &str = "the event has no tenant; emit it with one, which is text in the header \
+    toa-tenant, or leave it out of the sink's `events`";
 
 const BATCH_SIZE: usize = 500;
 const CONCURRENCY: usize = 2;

@@ -85,7 +85,7 @@ impl<'a> Template<'a> {
 
     pub(super) fn row(&self, endpoint: &str) -> DerivedRow {
         let message = self.message;
-        let prefix = delivery_ids(endpoint).start;
+        let prefix = delivery_ids(endpoint, message.tenant()).start;
         let mut headers = self.headers.clone();
         headers.insert(ENDPOINT_HEADER, &*escape(endpoint));
 
