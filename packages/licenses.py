@@ -9,6 +9,7 @@ import sys
 # C libraries that a crate compiles into the binary: the crate, the library, and the crate and file
 # that have its license.
 C_LIBRARIES = [
+    ("libmimalloc-sys", "mimalloc", "libmimalloc-sys", "mimalloc/LICENSE"),
     ("libz-sys", "zlib", "libz-sys", "src/zlib/LICENSE"),
     ("openssl-sys", "OpenSSL", "openssl-src", "openssl/LICENSE.txt"),
     ("rdkafka-sys", "librdkafka", "rdkafka-sys", "librdkafka/LICENSES.txt"),
