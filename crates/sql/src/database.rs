@@ -22,7 +22,7 @@ use toa_outbox_core::{
 use super::{
     connection::{connector::stalled_commits, driver::NO_PARAMS, handle::SqlHandle},
     dialect::Dialect,
-    feed::{MAX_POLL_DELAY, MIN_POLL_DELAY},
+    feed::{BUSY_POLL_DELAY, MAX_POLL_DELAY},
     names::{META, TableName},
     rows::table::Table,
     schema::{
@@ -88,7 +88,7 @@ impl Database for SqlHandle {
             is_sharded: false,
             can_limit_size: self.dialect == Dialect::Sqlite,
             new_rows: NewRows::Poll {
-                min: MIN_POLL_DELAY,
+                min: BUSY_POLL_DELAY,
                 max: MAX_POLL_DELAY,
             },
             commit_log: None,

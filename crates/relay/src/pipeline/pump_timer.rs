@@ -10,8 +10,9 @@ use tokio::{
 /// Added to wakeup times, because the server's clock is only estimated.
 const CLOCK_MARGIN: Duration = Duration::from_millis(20);
 
-/// Limits an instance with many outboxes to 100 fast polls per second.
-const MIN_DELAY_PER_OUTBOX: Duration = Duration::from_millis(10);
+/// Limit an instance with many outboxes to 500 fast polls per second, and to 100 if they are quiet.
+const BUSY_DELAY_PER_OUTBOX: Duration = Duration::from_millis(2);
+const QUIET_DELAY_PER_OUTBOX: Duration = Duration::from_millis(10);
 
 /// Wakes an outbox's pumps before their next interval.
 #[derive(Default)]
@@ -160,10 +161,10 @@ pub(crate) enum PollTrigger {
 impl PollRange {
     /// Returns the range for each of an instance's `outboxes`.
     pub(super) fn shared_by(self, outboxes: usize) -> Self {
-        let floor = MIN_DELAY_PER_OUTBOX * u32::try_from(outboxes).unwrap_or(u32::MAX);
+        let outboxes = u32::try_from(outboxes).unwrap_or(u32::MAX);
         Self {
-            min: self.min.max(floor),
-            max: self.max.max(floor),
+            min: self.min.max(BUSY_DELAY_PER_OUTBOX * outboxes),
+            max: self.max.max(QUIET_DELAY_PER_OUTBOX * outboxes),
             ..self
         }
     }
