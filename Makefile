@@ -8,7 +8,7 @@ optional := aws,kafka,nats,opentelemetry
 
 .PHONY: help demo test test-gate test-all test-suite test-doc build-tests release-check test-third-party \
 	test-features test-downstream soak mutants lint lint-rust lint-sources lint-clients lint-features \
-	lint-release fixture docs packages bench bench-compare bench-full instructions up down
+	lint-release fixture docs packages bench bench-compare bench-interfaces bench-full instructions up down
 
 help:
 	@sed -n 's/^\([a-z-]*\):.* ## \(.*\)/  make \1\t\2/p' Makefile
@@ -152,7 +152,8 @@ packages: ## build and check the archive and the npm and PyPI packages for this 
 
 bench_servers := $(if $(filter pg-%,$(or $(BENCH),pg-drain)),sql)
 # Each is both a Cargo feature and a group of install.sh.
-bench_sinks := $(if $(findstring kafka,$(BENCH)),kafka) $(if $(findstring sqs,$(BENCH)),aws)
+bench_sinks := $(if $(findstring kafka,$(BENCH)),kafka) $(if $(findstring nats,$(BENCH)),nats) \
+	$(if $(findstring sqs,$(BENCH)),aws)
 
 bench: ## compare with the bare clients; BENCH=drain runs one
 	@$(support)/install.sh rust $(bench_servers) $(bench_sinks)
@@ -162,15 +163,25 @@ bench_output := $(or $(CARGO_TARGET_DIR),target)/bench
 
 bench-compare: ## compare with Debezium, which needs a JDK: target/bench/comparison.md and .svg
 	@$(support)/install.sh rust python debezium kafka sql
-	BENCH='$(or $(BENCH),compare pg-compare pg-kafka-compare)' PAIRS=$(or $(PAIRS),3) \
+	BENCH='$(or $(BENCH),compare pg-compare pg-kafka-compare)' PAIRS=$(or $(PAIRS),5) \
 		cargo bench --features kafka --bench bench
 	@cp $(bench_output)/report.json $(bench_output)/comparison.json
 	@python3 benches/table.py $(bench_output)/comparison.json
 
+interface_benches := library clients commands pg-commands expiry pg-expiry stores drain pg-drain \
+	file-drain webhook nats-drain sqs pg-kafka-drain
+
+bench-interfaces: ## time the clients, sinks, stores, commands and pages: target/bench/interfaces.md
+	@$(support)/install.sh rust python clients sql aws kafka nats
+	BENCH='$(or $(BENCH),$(interface_benches))' CASES='plain pump filter template key commit' \
+		PAIRS=$(or $(PAIRS),3) cargo bench --features aws,kafka,nats --bench bench
+	@cp $(bench_output)/report.json $(bench_output)/interfaces.json
+	@python3 benches/interfaces.py $(bench_output)/interfaces.json
+
 bench-full: ## run all benchmarks at full size; installs Debezium if there is a JDK
 	@$(support)/prerequisites.sh valgrind
-	@$(support)/install.sh rust aws debezium kafka $(bench_servers)
-	FULL=1 cargo bench --features aws,kafka --bench bench
+	@$(support)/install.sh rust python clients aws debezium kafka nats $(bench_servers)
+	FULL=1 cargo bench --features aws,kafka,nats --bench bench
 
 instructions: ## count the relay's instructions and allocations per event with Valgrind
 	@$(support)/prerequisites.sh valgrind

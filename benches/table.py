@@ -6,7 +6,6 @@ Writes REPORT.md and REPORT.svg, and prints the former.
 """
 
 import json
-import statistics
 import sys
 from html import escape
 from pathlib import Path
@@ -65,6 +64,17 @@ class Result:
         theirs = other.metric["ours"] if other else self.metric["baseline"]
         return [a / b for a, b in zip(self.metric["ours"]["samples"], theirs["samples"])]
 
+    def ratio(self, other=None):
+        """Returns the ratio of the two median rates, which is what a reader gets by dividing them."""
+        theirs = other.metric["ours"] if other else self.metric["baseline"]
+        return self.rate / theirs["median"]
+
+    def format_ratio(self, other=None):
+        ratios = self.ratios(other)
+        if set(ratios) == {1}:
+            return "1"
+        return f"{self.ratio(other):.2f} ({min(ratios):.2f}–{max(ratios):.2f})"
+
     def figure(self, name, style):
         return format(self.figures[name], style) if name in self.figures else ""
 
@@ -92,12 +102,6 @@ def read_paths(report):
     return paths
 
 
-def format_ratios(ratios):
-    if set(ratios) == {1}:
-        return "1"
-    return f"{statistics.median(ratios):.2f} ({min(ratios):.2f}–{max(ratios):.2f})"
-
-
 def format_rate(rate):
     return f"{round(rate, -1):,.0f}"
 
@@ -118,7 +122,7 @@ def comparison_table(paths):
     cpu = joined(".0f", "relay_cpu_us", "database_cpu_us", "broker_cpu_us")
     columns = {
         "Events per second": lambda row: format_rate(row.rate),
-        "Ratio to Debezium": lambda row: format_ratios(row.ratios()),
+        "Ratio to Debezium": lambda row: row.format_ratio(),
         "Latency, ms: p50, p99": joined(".1f", "latency_p50_ms", "latency_p99_ms"),
         "Memory, MiB": lambda row: row.figure("peak_memory_mib", ",.0f"),
         "CPU, µs per event: relay, database, broker": cpu,
@@ -134,7 +138,7 @@ def baseline_table(paths):
         return None
 
     columns = {
-        "Rate ÷ baseline": lambda row: format_ratios(row.ratios(row.previous)),
+        "Rate ÷ baseline": lambda row: row.format_ratio(row.previous),
         "Latency, p50": lambda row: row.change("latency_p50_ms"),
         "Latency, p99": lambda row: row.change("latency_p99_ms"),
         "Memory": lambda row: row.change("peak_memory_mib"),
@@ -148,15 +152,15 @@ def describe(paths):
     """Returns the chart's text alternative."""
     sentences = ["Throughput relative to Debezium."]
     for title, results in paths.items():
-        ratios = (f"{row.label} {statistics.median(row.ratios()):.2f}" for row in results)
+        ratios = (f"{row.label} {row.ratio():.2f}" for row in results)
         sentences.append(f"{title}: {'; '.join(ratios)}.")
     return " ".join(sentences)
 
 
 def bar(result, y, scale):
-    """Draws the median ratio as a bar, and its range as a line. `y` is the text's baseline."""
+    """Draws the ratio as a bar, and that of each round within a line. `y` is the text's baseline."""
     ratios = result.ratios()
-    median = statistics.median(ratios)
+    median = result.ratio()
     low = BAR_START + min(ratios) * scale
     high = BAR_START + max(ratios) * scale
     width = round(median * scale)

@@ -1,5 +1,5 @@
-//! Console performance on a large outbox: page latency, including the first request after startup,
-//! the effect of open pages on drain throughput, and the cost of a page of dead letters.
+//! Console performance on a large outbox: the effect of open pages on drain throughput, and the
+//! cost of a page of dead letters.
 
 use std::{
     process::Stdio,
@@ -20,12 +20,12 @@ use crate::{
     Scale, TIMEOUT,
     actions::seed_dead,
     mongo::{Mongo, MongoDb, row},
-    report::{Metric, Samples},
+    report::Metric,
     sidecar::Launch,
     store::{Db, Store},
 };
 
-const PAGES: [&str; 19] = [
+pub const PAGES: [&str; 19] = [
     "/",
     "/failures",
     "/rows",
@@ -55,12 +55,6 @@ const DEAD_PAGES: u32 = 15;
 const DEAD_ROUNDS: u32 = 20;
 
 const TOKEN: &str = "bench-0123456789abcdefghij";
-
-pub async fn pages(size: &Scale) -> Vec<Metric> {
-    let store = Mongo::start().await;
-    let db = seed(&store, size.rows(100_000, 1_000_000)).await;
-    vec![page_latency(&db, size).await]
-}
 
 pub async fn drain(size: &Scale) -> Vec<Metric> {
     let store = Mongo::start().await;
@@ -165,14 +159,14 @@ async fn refill(db: &MongoDb, rows: usize) {
     db.seed(rows - backlog as usize).await;
 }
 
-fn token_file() -> NamedTempFile {
+pub fn token_file() -> NamedTempFile {
     let file = NamedTempFile::new().unwrap();
     std::fs::write(&file, format!("bench read {TOKEN}")).unwrap();
     file
 }
 
 /// Runs `toa-outbox console` until the process is dropped, and returns it with its port.
-async fn start_console(url: &str, tokens: &NamedTempFile) -> (Child, u16) {
+pub async fn start_console(url: &str, tokens: &NamedTempFile) -> (Child, u16) {
     let port = ports::allocate(1);
     let child = Command::new(Launch::new().binary)
         .args(["console", "--store", url, "--listen", &port.to_string()])
@@ -183,30 +177,6 @@ async fn start_console(url: &str, tokens: &NamedTempFile) -> (Child, u16) {
         .unwrap();
     wait_listening(port).await;
     (child, port)
-}
-
-/// Measures the slowest page of each round. Every request goes to a new process, with empty caches.
-async fn page_latency(db: &MongoDb, size: &Scale) -> Metric {
-    let tokens = token_file();
-    let mut rounds = vec![[0.0; PAGES.len()]; size.pairs()];
-    for round in &mut rounds {
-        for (page, millis) in PAGES.iter().zip(round) {
-            let (_child, port) = start_console(db.url(), &tokens).await;
-            let start = Instant::now();
-            get(port, page).await;
-            *millis = start.elapsed().as_secs_f64() * 1000.0;
-        }
-    }
-    let slowest = rounds
-        .iter()
-        .map(|round| Samples::from(round.to_vec()).max());
-    let mut metric = Metric::from_samples("slowest-page", "ms", slowest.collect());
-    for (index, page) in PAGES.iter().enumerate() {
-        let samples = Samples::from(Vec::from_iter(rounds.iter().map(|round| round[index])));
-        let (median, max) = (samples.median(), samples.max());
-        metric = metric.note(format!("{page}: median {median:.0} ms, max {max:.0} ms"));
-    }
-    metric
 }
 
 /// Returns the drain rate in rows per second, with all `PAGES` open if `is_watched`.
@@ -251,7 +221,7 @@ async fn watch(port: u16, page: &'static str) {
     }
 }
 
-async fn get(port: u16, page: &str) -> String {
+pub async fn get(port: u16, page: &str) -> String {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
     let request = format!(
         "GET {page} HTTP/1.1\r\nhost: 127.0.0.1:{port}\r\nauthorization: Bearer {TOKEN}\r\n\

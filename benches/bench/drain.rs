@@ -46,11 +46,20 @@ const KEY_CASES: [(&str, Keys); 4] = [
     ("key-zipf", Keys::Zipf(10_000)),
 ];
 
+/// The options of a sink that evaluates an expression for each event. The filter accepts all.
+const EXPRESSION_CASES: [(&str, &str); 2] = [
+    ("filter", "filter = 'payload.total > 0'"),
+    (
+        "template",
+        "headers = { country = '{payload.customer.address.country}' }",
+    ),
+];
+
 /// What a drain to one kind of destination measures.
 pub struct Plan {
     /// Follows the store's prefix in the names of the results.
     pub name: &'static str,
-    /// The cases to measure besides the pollers and key order.
+    /// The cases to measure besides the pollers, key order and the expressions.
     pub extras: &'static [&'static str],
 }
 
@@ -146,7 +155,14 @@ async fn cases<S: Store, D: Destination>(plan: &Plan) -> Vec<(&'static str, Role
     let ordered = async |order| with(vec![D::sink(Some(order)).await]);
     let sink = D::sink(None).await;
     let sink_down = with(vec![sink.clone(), Sink::Hook("http://127.0.0.1:1/".into())]);
-    let mut cases = vec![("plain", Role::Plain, with(vec![sink]))];
+    let mut cases = vec![("plain", Role::Plain, with(vec![sink.clone()]))];
+    for (name, sink_options) in EXPRESSION_CASES {
+        let launch = Launch {
+            sink_options,
+            ..Launch::with_sinks(vec![sink.clone()])
+        };
+        cases.push((name, Role::Variant, Case::Sidecar(launch)));
+    }
     for &(name, poller) in <S::Db<D> as Db>::POLLERS {
         cases.push((name, Role::Rival, Case::Poller(poller)));
     }

@@ -14,15 +14,12 @@ use axum::{
     routing::post,
 };
 use bson::{Document, doc};
-use test_support::{
-    Endpoint, Fixture, ReplicaSet, SECRET, event, eventually, id,
-    sql::{Engine, SqlServer},
-    with,
-};
+use test_support::{Endpoint, Fixture, SECRET, event, eventually, id, sql::Engine, with};
 use tokio::{net::TcpListener, task::JoinHandle, time::sleep};
 
 use crate::{
-    Scale, TIMEOUT, drain::is_selected, progress::Progress, report::Metric, workload::Event,
+    Scale, TIMEOUT, drain::is_selected, progress::Progress, report::Metric, server::Server,
+    workload::Event,
 };
 
 const BACKLOG_ROWS: usize = 100_000;
@@ -33,18 +30,12 @@ const SLOW_RESPONSE: Duration = Duration::from_secs(1);
 const PROBES: usize = 400;
 const PROBE_PERIOD: Duration = Duration::from_millis(50);
 
-enum Server {
-    Mongo(ReplicaSet),
-    Postgres(SqlServer),
-}
-
 pub async fn on_mongo(size: &Scale) -> Vec<Metric> {
-    run(&Server::Mongo(ReplicaSet::start(1).await), "", size).await
+    run(&Server::start(None).await, "", size).await
 }
 
 pub async fn on_postgres(size: &Scale) -> Vec<Metric> {
-    let server = SqlServer::start(Engine::Postgres).await;
-    run(&Server::Postgres(server), "pg-", size).await
+    run(&Server::start(Some(Engine::Postgres)).await, "pg-", size).await
 }
 
 async fn run(server: &Server, prefix: &str, size: &Scale) -> Vec<Metric> {
@@ -140,11 +131,7 @@ impl Drop for Receiver {
 
 /// Returns a database with one of `endpoints` for each tenant, or else with a fixed URL.
 async fn prepare(server: &Server, receiver: &Receiver, endpoints: Option<usize>) -> Fixture {
-    let mut shop = match server {
-        Server::Mongo(server) => Fixture::on_mongo(&server.uri()).await,
-        Server::Postgres(server) => Fixture::on_sql_server(server).await,
-    };
-    shop = shop.with_default_timers();
+    let mut shop = server.fixture().await;
     let url = &receiver.url;
     let Some(count) = endpoints else {
         shop.config =

@@ -19,15 +19,19 @@ mod endpoints;
 mod file;
 mod idle;
 mod instructions;
+mod interfaces;
 #[cfg(feature = "kafka")]
 mod kafka;
 mod listener;
 mod live;
 mod meter;
 mod mongo;
+#[cfg(feature = "nats")]
+mod nats;
 mod postgres;
 mod progress;
 mod report;
+mod server;
 mod sharded;
 mod sidecar;
 mod sink_outage;
@@ -44,8 +48,10 @@ mod write;
 use std::time::Duration;
 
 use futures::future::LocalBoxFuture;
+use test_support::sql::Engine;
 
 use broker::Queue;
+use interfaces::{clients, commands, expiry, library, stores};
 #[cfg(feature = "kafka")]
 use kafka::Topic;
 use mongo::Mongo;
@@ -174,7 +180,15 @@ const BENCHES: &[Bench] = &[
     full("pg-idle-many", |size| {
         Box::pin(idle::many::<Postgres>(size))
     }),
-    full("console", |size| Box::pin(console::pages(size))),
+    full("library", |_| Box::pin(library::run())),
+    full("clients", |_| Box::pin(clients::run())),
+    full("stores", |size| Box::pin(stores::run(size))),
+    full("commands", |size| Box::pin(commands::run(None, size))),
+    full("pg-commands", |size| {
+        Box::pin(commands::run(Some(Engine::Postgres), size))
+    }),
+    full("expiry", |size| Box::pin(expiry::run::<Mongo>(size))),
+    full("pg-expiry", |size| Box::pin(expiry::run::<Postgres>(size))),
     full("console-drain", |size| Box::pin(console::drain(size))),
     full("dead-page", |size| {
         Box::pin(console::dead_pages::<Mongo>(size))
@@ -194,6 +208,10 @@ const BENCHES: &[Bench] = &[
     full("tenants", |size| Box::pin(tenants::run::<Mongo>(size))),
     full("pg-tenants", |size| {
         Box::pin(tenants::run::<Postgres>(size))
+    }),
+    #[cfg(feature = "nats")]
+    full("nats-drain", |size| {
+        Box::pin(nats::run::<Mongo>(size, size.rows(40_000, 100_000)))
     }),
     #[cfg(feature = "aws")]
     quick("sqs", |size| Box::pin(sqs::run::<Mongo>(size))),

@@ -33,6 +33,12 @@ pub enum Sink {
         brokers: String,
         order: Option<&'static str>,
     },
+    /// A NATS sink with default settings.
+    #[cfg(feature = "nats")]
+    Nats {
+        url: String,
+        order: Option<&'static str>,
+    },
     /// An SQS sink with default settings.
     #[cfg(feature = "aws")]
     Sqs {
@@ -55,6 +61,8 @@ impl Sink {
             Self::Amqp | Self::OrderedAmqp(_) => "amqp",
             #[cfg(feature = "kafka")]
             Self::Kafka { .. } => "kafka",
+            #[cfg(feature = "nats")]
+            Self::Nats { .. } => "nats",
             #[cfg(feature = "aws")]
             Self::Sqs { .. } => "sqs",
             Self::File { .. } => "file",
@@ -67,6 +75,8 @@ impl Sink {
             Self::OrderedAmqp(order) => Some(order),
             #[cfg(feature = "kafka")]
             Self::Kafka { order, .. } => *order,
+            #[cfg(feature = "nats")]
+            Self::Nats { order, .. } => *order,
             #[cfg(feature = "aws")]
             Self::Sqs { order, .. } => *order,
             Self::File { order, .. } => *order,
@@ -74,20 +84,23 @@ impl Sink {
         }
     }
 
-    fn config(&self) -> String {
+    fn config(&self, options: &str) -> String {
         let settings = match self {
-            Self::Amqp => return String::new(),
+            Self::Amqp if options.is_empty() => return String::new(),
+            Self::Amqp => "kind = 'amqp'".into(),
             // With `true`, a batch in commit order could not mix exchanges.
             Self::OrderedAmqp(_) => "kind = 'amqp'\nmandatory = false".into(),
             #[cfg(feature = "kafka")]
             Self::Kafka { brokers, .. } => format!("kind = 'kafka'\nbrokers = ['{brokers}']"),
+            #[cfg(feature = "nats")]
+            Self::Nats { url, .. } => format!("kind = 'nats'\nurl = '{url}'"),
             #[cfg(feature = "aws")]
             Self::Sqs { queue_url, .. } => format!("kind = 'sqs'\nqueue_url = '{queue_url}'"),
             Self::File { path, .. } => format!("kind = 'file'\npath = '{path}'"),
             Self::Hook(url) => format!("kind = 'http'\nurl = '{url}'"),
         };
         let (name, order) = (self.name(), self.order().unwrap_or("none"));
-        format!("[[sink]]\nname = '{name}'\n{settings}\norder = '{order}'\n")
+        format!("[[sink]]\nname = '{name}'\n{settings}\norder = '{order}'\n{options}\n")
     }
 }
 
@@ -96,6 +109,8 @@ impl Sink {
 pub struct Launch {
     pub binary: PathBuf,
     pub sinks: Vec<Sink>,
+    /// More lines of TOML for each sink.
+    pub sink_options: &'static str,
     /// Environment variables, named without `TOA_OUTBOX_`.
     pub settings: Vec<(&'static str, String)>,
     /// A program and its arguments that run the binary in their own process, such as Valgrind.
@@ -113,6 +128,7 @@ impl Launch {
         Self {
             binary: env_text("SIDECAR").as_deref().unwrap_or(built).into(),
             sinks,
+            sink_options: "",
             settings: Vec::new(),
             wrapper: Vec::new(),
         }
@@ -195,11 +211,8 @@ impl Launch {
 
     pub async fn start(&self, url: &str) -> Sidecar {
         let config = NamedTempFile::new().unwrap();
-        fs::write(
-            &config,
-            String::from_iter(self.sinks.iter().map(Sink::config)),
-        )
-        .unwrap();
+        let sinks = self.sinks.iter().map(|sink| sink.config(self.sink_options));
+        fs::write(&config, sinks.collect::<String>()).unwrap();
         let mut command = self.command("run", url);
         command.env("TOA_OUTBOX_CONFIG", config.path());
         command.env("TOA_OUTBOX_LOG_LEVEL", LOG_FILTER);
