@@ -5,32 +5,45 @@ from __future__ import annotations
 from contextlib import suppress
 from datetime import date, datetime, time
 from decimal import Decimal, DecimalException
+from functools import partial
 from typing import Any
 from uuid import UUID
 
 import bson
-from bson import Binary, CodecOptions, Decimal128, ObjectId
+from bson import Binary, CodecOptions, Decimal128, Int64, ObjectId
 from bson.errors import InvalidDocument
 from bson.raw_bson import RawBSONDocument
 
 from .payloads import Format, simplify, unsupported_type
 from .refusal import Refusal
 
+# A client cannot have type encoders for these.
+_UNCHECKED = frozenset({type(None), bool, int, str, datetime, Int64, ObjectId})
 
-def to_bson(value: Any, field: str, codec: CodecOptions[Any], *, keeps_non_finite: bool = False) -> Any:
-    """Returns a value for `bson.encode`. The client's own type encoders take precedence."""
+
+def to_bson(
+    value: Any, field: str, codec: CodecOptions[Any], *, keeps_non_finite: bool = False, is_lazy: bool = False
+) -> Any:
+    """Returns a value for `bson.encode`. The client's own type encoders take precedence.
+
+    With `is_lazy`, invalid strings and integers may be left for `bson.encode` to reject.
+    """
+    if value is None:
+        return None
+
     encoded = {getattr(encoder, "python_type", None) for encoder in codec.type_registry.codecs}
     store = Format(
-        scalar=lambda scalar: _scalar(scalar, codec),
+        scalar=partial(_scalar, codec),
         name=_name,
         is_opaque=lambda part: type(part) in encoded or isinstance(part, RawBSONDocument),
         keeps_types=True,
         keeps_non_finite=keeps_non_finite,
+        unchecked=_UNCHECKED if is_lazy else frozenset(),
     )
     return simplify(value, field, store)
 
 
-def _scalar(value: Any, codec: CodecOptions[Any]) -> Any:
+def _scalar(codec: CodecOptions[Any], value: Any) -> Any:
     if isinstance(value, str):
         return _text(value)
     if isinstance(value, int) and not -(2**63) <= value < 2**63:

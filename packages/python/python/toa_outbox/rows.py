@@ -14,6 +14,7 @@ from uuid import UUID
 import bson
 from bson import Binary, CodecOptions, DatetimeConversion, DatetimeMS, Int64, ObjectId
 from bson.binary import UUID_SUBTYPE
+from bson.errors import BSONError
 from bson.raw_bson import RawBSONDocument
 
 from .arguments import (
@@ -73,8 +74,8 @@ def build_event(
             )
 
     # A stored NaN must not make every change of its document fail.
-    origin = before if before is MISSING else to_bson(before, "before", codec, keeps_non_finite=True)
-    state = after if after is MISSING else to_bson(after, "after", codec, keeps_non_finite=True)
+    origin = before if before is MISSING else to_bson(before, "before", codec, keeps_non_finite=True, is_lazy=True)
+    state = after if after is MISSING else to_bson(after, "after", codec, keeps_non_finite=True, is_lazy=True)
     return _build_change(origin, state)
 
 
@@ -84,7 +85,7 @@ def _build_named_event(
     event = {"name": validate_name(name), "payload": payload, "key": to_bson(key, "key", codec, keeps_non_finite=True)}
     if content_type is None:
         reject_bytes(payload)
-        event["payload"] = to_bson(payload, "payload", codec)
+        event["payload"] = to_bson(payload, "payload", codec, is_lazy=True)
     else:
         event["payload"] = validate_binary(payload, content_type)
         event["contentType"] = content_type
@@ -114,12 +115,13 @@ def build_row(
 
     The caller's values are encoded here, so that an invalid one fails before a number is taken.
     """
+    encoded = _encode_event(event, codec)
     row = {
         "_id": encode_id(row_id),
         "lane": random.randrange(_LANES),
         "published": False,
         "pending": Int64(time.time() * 1000),
-        "event": RawBSONDocument(bson.encode(event, codec_options=codec)),
+        "event": encoded,
     }
 
     headers = with_tenant(with_trace(headers), tenant)
@@ -131,6 +133,17 @@ def build_row(
         row.update(notBefore=due, pending=Int64(max(row["pending"], int(due))))
 
     return row
+
+
+def _encode_event(event: Document, codec: CodecOptions[Any]) -> RawBSONDocument:
+    """Encodes the result of `build_event`, which completes its validation."""
+    try:
+        return RawBSONDocument(bson.encode(event, codec_options=codec))
+    except (BSONError, OverflowError, UnicodeError):
+        # The encoder's error does not name the field.
+        for stored, field in {"payload": "payload", "origin": "before", "state": "after"}.items():
+            to_bson(event.get(stored), field, codec, keeps_non_finite=True)
+        raise
 
 
 def encode_id(row_id: object) -> Any:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import json
 from datetime import datetime, timedelta, timezone
 from typing import Any
 from uuid import UUID
@@ -18,7 +17,7 @@ from ..arguments import (
     with_trace,
 )
 from ..ids import uuid7
-from ..payloads import is_storable, to_json
+from ..payloads import encode_json, is_storable, to_json
 from ..tenants import with_tenant
 from .database import to_bytes
 
@@ -45,7 +44,7 @@ def build_row(
     row: dict[str, Any] = {
         "name": to_json(validate_name(name), "name"),
         "msg_key": _encode_key(key),
-        "headers": _encode(headers, "headers") if headers else None,
+        "headers": encode_json(headers, "headers") if headers else None,
         **_encode_payload(payload, content_type),
     }
     if integrity:
@@ -81,8 +80,4 @@ def _encode_payload(payload: object, content_type: str | None) -> dict[str, Any]
         return {"content_type": content_type, "payload_bytes": validate_binary(payload, content_type)}
 
     reject_bytes(payload)
-    return {"payload": _encode(payload, "payload")}
-
-
-def _encode(value: object, field: str) -> str:
-    return json.dumps(to_json(value, field), ensure_ascii=False, separators=(",", ":"))
+    return {"payload": encode_json(payload, "payload")}
