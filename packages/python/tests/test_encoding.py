@@ -3,14 +3,17 @@
 import json
 import unittest
 import warnings
+from datetime import datetime
 from decimal import Decimal
+from typing import Annotated, Any
 
 import bson
 from bson import Binary, CodecOptions, Decimal128, Int64, ObjectId
 from bson.codec_options import TypeEncoder, TypeRegistry
 from bson.raw_bson import RawBSONDocument
+from pydantic import BaseModel, ConfigDict, Field, PlainSerializer
 
-from sql.random_payloads import generate_payloads, outcome
+from sql.random_payloads import INSTANT, Envelope, generate_payloads, outcome
 from toa_outbox.arguments import MISSING
 from toa_outbox.bson_values import to_bson
 from toa_outbox.payloads import encode_json, to_json
@@ -49,10 +52,17 @@ class LazyEncoding(unittest.TestCase):
             refusals += isinstance(expected, tuple)
         self.assertTrue(COUNT / 10 < refusals < COUNT * 9 / 10, refusals)
 
-    def test_json_has_the_same_value_or_refusal(self):
+    def test_json_has_the_same_text_or_refusal(self):
         self.assert_same(
-            lambda payload: repr(json.loads(encode_json(payload, "payload"))),
-            lambda payload: repr(json.loads(json.dumps(to_json(payload, "payload")))),
+            lambda payload: encode_json([payload], "payload"),
+            lambda payload: json.dumps(to_json([payload], "payload"), ensure_ascii=False, separators=(",", ":")),
+        )
+
+    def test_json_of_a_model_has_the_same_value_or_refusal(self):
+        # Pydantic spells some floats differently, such as 1e-7 for 1e-07.
+        self.assert_same(
+            lambda payload: repr(json.loads(encode_json(Envelope(content=payload), "payload"))),
+            lambda payload: repr(json.loads(json.dumps(to_json(Envelope(content=payload), "payload")))),
         )
 
     def test_named_event_has_the_same_bson_or_refusal(self):
@@ -86,3 +96,38 @@ class LazyEncoding(unittest.TestCase):
                 self.assertRaisesRegex(
                     ValueError, "event: payload is circular or nested more than 100", encode, payload
                 )
+
+
+class Visit(BaseModel):
+    model_config = ConfigDict(arbitrary_types_allowed=True)
+
+    at: datetime = Field(alias="visitedAt")
+    day: Annotated[datetime, PlainSerializer(lambda day: day.date().isoformat(), when_used="json")]
+    extra: Any
+
+
+class Models(unittest.TestCase):
+    def test_types_are_restored_at_any_depth_unless_serialized(self):
+        object_id = ObjectId()
+        extra = {"pair": (INSTANT, "2026-01-02T03:04:05Z"), 7: INSTANT, "ids": [{"id": object_id}], "set": {INSTANT}}
+        visit = Visit(visitedAt=INSTANT, day=INSTANT, extra=extra)
+
+        text = "2026-01-02T03:04:05Z"
+        stored = {"pair": [INSTANT, text], "7": text, "ids": [{"id": object_id}], "set": [text]}
+        self.assertEqual(
+            to_bson([visit], "payload", CODECS[0], is_lazy=True),
+            [{"visitedAt": INSTANT, "day": "2026-01-02", "extra": stored}],
+        )
+
+    def test_overridden_dump_is_used_and_checked(self):
+        class Custom(Envelope):
+            def model_dump(self, **_):
+                return {"custom": self.content}
+
+        self.assertEqual(
+            encode_json(Custom(content=[1, INSTANT]), "payload"), '{"custom":[1,"2026-01-02T03:04:05.000Z"]}'
+        )
+        for invalid in "\ud800", "\0", float("nan"):
+            self.assertRaisesRegex(
+                ValueError, r"event: payload\.custom ", encode_json, Custom(content=invalid), "payload"
+            )

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from datetime import datetime
 from decimal import Decimal
@@ -13,6 +13,9 @@ from uuid import UUID, uuid4
 
 from .refusal import Refusal
 
+# Values of these exact types are the same in every form of a model, and contain no others.
+JSON_SCALARS = frozenset({type(None), bool, int, float, str})
+
 
 def is_model(value: object) -> bool:
     return _is_model_class(type(value))  # type: ignore[arg-type]  # mypy misreads the __hash__ of a class
@@ -22,6 +25,10 @@ def is_model(value: object) -> bool:
 def _is_model_class(cls: type) -> bool:
     is_base = (base.__name__ == "BaseModel" and base.__module__.startswith("pydantic.") for base in cls.__mro__)
     return hasattr(cls, "__pydantic_serializer__") or any(is_base)
+
+
+def is_pydantic_2(value: object) -> bool:
+    return hasattr(type(value), "__pydantic_serializer__")
 
 
 def is_object_id(value: object) -> bool:
@@ -43,9 +50,9 @@ def dump_model(model: Any, *, keeps_types: bool) -> Any:
     method = getattr(model, "model_dump", None) or partial(model.__pydantic_serializer__.to_python, model)
     dump = partial(method, by_alias=True)
     json, unknown = _dump_json(model, dump)
-    if not keeps_types and not unknown:
-        return json
-    return _restore(json, dump() if keeps_types else None, unknown)
+    if keeps_types:
+        json = _restore_types(json, dump())
+    return _replace_placeholders(json, unknown) if unknown else json
 
 
 def _dump_json(model: Any, dump: Callable[..., Any]) -> tuple[Any, dict[str, object]]:
@@ -83,29 +90,54 @@ def _fails(dump: Callable[..., Any], name: str) -> bool:
     return False
 
 
-def _restore(json: Any, native: Any, unknown: Mapping[str, object]) -> Any:
-    """Replaces the placeholders in `json`, and the strings that only spell a value of `native`."""
-    if isinstance(json, dict):
-        fields = native if isinstance(native, Mapping) else {}
-        return {unknown.get(name, name): _restore(item, fields.get(name), unknown) for name, item in json.items()}
-    if isinstance(json, list):
-        is_parallel = isinstance(native, (list, tuple)) and len(native) == len(json)
-        items = native if is_parallel else [None] * len(json)
-        return [_restore(item, other, unknown) for item, other in zip(json, items)]
-    if not isinstance(json, str):
+def _restore_types(json: Any, native: Any) -> Any:
+    """Replaces the strings in `json` that only spell the corresponding value of `native`."""
+    if isinstance(json, str):
+        return native if json == _default_text(native) else json
+
+    parts: Iterable[tuple[Any, Any]]
+    if isinstance(json, dict) and isinstance(native, (dict, Mapping)):
+        parts = native.items()
+    elif isinstance(json, list) and isinstance(native, (list, tuple)) and len(native) == len(json):
+        parts = enumerate(native)
+    else:
         return json
 
-    if json in unknown:
-        return unknown[json]
-    return native if json == _default_text(native) else json
+    restored = json.copy()
+    for name, part in parts:
+        if type(part) not in JSON_SCALARS and (isinstance(json, list) or name in json):
+            restored[name] = _restore_types(json[name], part)
+    return restored
 
 
 def _default_text(value: object) -> str | None:
     """Returns what Pydantic makes of a value that MongoDB stores with a type of its own."""
     if isinstance(value, datetime):
-        from pydantic_core import to_jsonable_python
-
-        return str(to_jsonable_python(value))
+        return str(_pydantic_core().to_jsonable_python(value))
     if isinstance(value, (UUID, Decimal)) or (not isinstance(value, str) and is_object_id(value)):
         return str(value)
     return None
+
+
+def _replace_placeholders(json: Any, unknown: Mapping[str, object]) -> Any:
+    if isinstance(json, dict):
+        return {unknown.get(name, name): _replace_placeholders(item, unknown) for name, item in json.items()}
+    if isinstance(json, list):
+        return [_replace_placeholders(item, unknown) for item in json]
+    return unknown.get(json, json) if isinstance(json, str) else json
+
+
+def encode_with_pydantic(value: Any) -> bytes:
+    """Returns compact JSON, several times faster than `json.dumps`. Needs Pydantic 2.
+
+    Raises `ValueError` for a lone surrogate.
+    """
+    encoded: bytes = _pydantic_core().to_json(value)
+    return encoded
+
+
+@cache
+def _pydantic_core() -> Any:
+    import pydantic_core
+
+    return pydantic_core

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
-from .models import is_model
+from .models import JSON_SCALARS, is_model
 from .refusal import Refusal
+
+_STATE = "_sa_instance_state"
 
 
 def load_attributes(value: Any) -> None:
@@ -20,18 +22,28 @@ def load_attributes(value: Any) -> None:
     remaining = [value]
     while remaining:
         part = remaining.pop()
-        if part is None or isinstance(part, (str, int, float)) or id(part) in seen:
+        if id(part) in seen:
             continue
         seen.add(id(part))
 
+        members: Iterable[object] = ()
         if isinstance(part, (list, tuple)):
-            remaining.extend(part)
+            members = part
         elif isinstance(part, Mapping):
-            remaining.extend(part.values())
-        elif hasattr(part, "_sa_instance_state"):
-            _load(part)
+            members = part.values()
         elif is_model(part):
-            remaining.extend(getattr(part, "__dict__", {}).values())
+            # `hasattr` would call Pydantic's slow `__getattr__`.
+            attributes = getattr(part, "__dict__", {})
+            if _STATE in attributes:
+                _load(part)
+            else:
+                members = attributes.values()
+        elif hasattr(part, _STATE):
+            _load(part)
+
+        for member in members:
+            if type(member) not in JSON_SCALARS:
+                remaining.append(member)
 
 
 def _load(instance: Any) -> None:

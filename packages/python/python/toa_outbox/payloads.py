@@ -20,7 +20,7 @@ from typing import Any
 from uuid import UUID
 
 from .arguments import BYTES, describe
-from .models import dump_model, is_model, is_object_id
+from .models import dump_model, encode_with_pydantic, is_model, is_object_id, is_pydantic_2
 from .orm import load_attributes
 from .refusal import Refusal
 
@@ -180,15 +180,20 @@ def to_json(value: Any, field: str) -> Any:
 def encode_json(value: Any, field: str) -> str:
     """Returns the compact text of `to_json(value, field)`."""
     simple = simplify(value, field, _LAZY_JSON)
-    text = _ENCODER.encode(simple)
 
     try:
-        # The encoder escapes NUL. This also matches a harmless string that spells out the escape.
-        is_suspect = b"\\u0000" in text.encode()
-    except UnicodeEncodeError:
-        is_suspect = True
+        if is_pydantic_2(value):
+            encoded = encode_with_pydantic(simple)
+            text = encoded.decode()
+        else:
+            text = _ENCODER.encode(simple)
+            encoded = text.encode()
+    except ValueError:
+        to_json(simple, field)  # names the field of a lone surrogate
+        raise
 
-    if is_suspect:
+    # Encoders escape NUL. This also matches a harmless string that spells out the escape.
+    if b"\\u0000" in encoded:
         to_json(simple, field)
     return text
 
