@@ -66,7 +66,7 @@ def _identity(message: Any) -> tuple[Any, Any, Any]:
         fields = signed_id(fields) or {}
     elif toa_id := _toa_id(message):
         return toa_id, "toa", None  # the id covers the component and the event
-    elif is_aws_message(message) and _field_names(fields) == _AMQP_PROPERTIES:
+    elif _field_names(fields) == _AMQP_PROPERTIES and is_aws_message(message):
         # An event header may have the name of an AWS field, so the other formats come first. The
         # exception is RabbitMQ, because boto3's `sqs.Message` has a `message_id` too.
         return aws_identity(message)

@@ -111,7 +111,7 @@ class Sql(unittest.TestCase):
 
     def test_bytes_need_a_content_type_and_payloads_are_limited(self):
         self.assertRaisesRegex(ValueError, "needs a content_type", emit, self.db, "placed", b"a")
-        for payload, content_type in (bytes((16 << 20) + 1), "a/b"), ("a" * (16 << 20), None):
+        for payload, content_type in (bytes((16 << 20) + 1), "a/b"), ("a" * (16 << 20), None), ("🍵" * (4 << 20), None):
             self.assertRaisesRegex(ValueError, "16 MiB", emit, self.db, "placed", payload, content_type=content_type)
 
     def test_cursor_keeps_its_results(self):

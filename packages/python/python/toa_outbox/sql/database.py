@@ -6,6 +6,7 @@ import base64
 import re
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import lru_cache
 from typing import Any
 
 from ..arguments import describe
@@ -45,6 +46,8 @@ _MAY_BE_NEW = (
     "OR NOT EXISTS (SELECT 1 FROM {table} WHERE event_id = ? AND not_before IS NULL))"
 )
 
+_TABLE_NAME = re.compile(r"([a-z0-9_-]{1,63}\.)?[a-z_][a-z0-9_]{0,39}")
+
 _JSON_COLUMNS = ("headers", "payload")
 # As a json parameter, the text would be encoded again by the connection's JSON codec.
 _AS_JSON = "CAST(CAST(? AS text) AS json)"
@@ -59,7 +62,7 @@ class Table:
     """A table on a connection. Statements use `?` placeholders."""
 
     def __init__(self, adapter: Adapter, name: str) -> None:
-        if not isinstance(name, str) or not re.fullmatch(r"([a-z0-9_-]{1,63}\.)?[a-z_][a-z0-9_]{0,39}", name):
+        if not isinstance(name, str) or not _TABLE_NAME.fullmatch(name):
             raise ValueError(
                 "table must be [schema.]table in lowercase letters, digits and underscores, with at most 63 and 40 "
                 f"characters, but is {describe(name)}. Only the schema may have hyphens, or start with a digit."
@@ -133,22 +136,23 @@ class Table:
 
     async def insert(self, row: Mapping[str, object], unique: str | None = None) -> bool:
         """Returns False if the value of column `unique` is taken. The transaction stays usable."""
-        insert = f"INSERT INTO {self.quoted} ({', '.join(row)})"
+        insert = _build_insert(self.quoted, tuple(row), self.dialect)
         values = list(row.values())
-        is_postgres = self.dialect == "postgres"
-        marks = ", ".join(_AS_JSON if is_postgres and column in _JSON_COLUMNS else "?" for column in row)
 
         if self.dialect == "mysql":
             with ignore_mysql_error(_ER_DUP_ENTRY):
-                return await self.write(f"{insert} VALUES ({marks})", *values) > 0
+                return await self.write(insert, *values) > 0
             return False
 
+        on_conflict = f" ON CONFLICT ({unique}) DO NOTHING" if unique else ""
+        if self.dialect == "sqlite":
+            return await self.write(insert + on_conflict, *values) > 0
+
         condition = "true"
-        if is_postgres and unique == "event_id":
+        if unique == "event_id":
             condition = _MAY_BE_NEW.format(table=self.quoted)
             values.append(row[unique])
-        on_conflict = f" ON CONFLICT ({unique}) DO NOTHING" if unique else ""
-        return await self.write_marked(f"{insert} SELECT {marks} WHERE {condition}", values, on_conflict)
+        return await self.write_marked(f"{insert} WHERE {condition}", values, on_conflict)
 
     async def delete(self, condition: str, *values: object) -> bool:
         """Returns True if a row matched."""
@@ -170,9 +174,21 @@ class Table:
         return await self._adapter.execute(statement, values)
 
 
+@lru_cache
+def _build_insert(table: str, columns: tuple[str, ...], dialect: str) -> str:
+    """On PostgreSQL, the statement can take a WHERE clause."""
+    insert = f"INSERT INTO {table} ({', '.join(columns)})"
+    if dialect != "postgres":
+        # SQLite would copy the row of a SELECT to a temporary table, because the outbox has triggers.
+        return f"{insert} VALUES ({', '.join('?' for _ in columns)})"
+
+    marks = (_AS_JSON if column in _JSON_COLUMNS else "?" for column in columns)
+    return f"{insert} SELECT {', '.join(marks)}"
+
+
 def quote(name: str, dialect: str) -> str:
     mark = "`" if dialect == "mysql" else '"'
-    return ".".join(mark + part + mark for part in name.split("."))
+    return mark + name.replace(".", f"{mark}.{mark}") + mark
 
 
 def to_bytes(value: Any) -> bytes:
@@ -194,4 +210,10 @@ def _bind_as_ascii(statement: str, values: tuple[object, ...], dialect: str) -> 
             marks.append("?")
         bound.append(value)
 
-    return re.sub(r"\?", lambda _: marks.pop(0), statement), tuple(bound)
+    return _replace_marks(statement, tuple(marks)), tuple(bound)
+
+
+@lru_cache
+def _replace_marks(statement: str, marks: tuple[str, ...]) -> str:
+    remaining = iter(marks)
+    return re.sub(r"\?", lambda _: next(remaining), statement)

@@ -14,9 +14,10 @@ from contextlib import contextmanager
 
 _MARKS = "CAST(nullif(current_setting('toa_outbox.calls', true), '') AS bigint[])"
 
-# Takes the number of the oldest call to keep, and the number to add.
+# Takes the number of the oldest call to keep, and the number to add. Returns no row, which spares
+# the driver from reading one.
 ADD_MARK = (
-    f"SELECT set_config('toa_outbox.calls', CAST(ARRAY(SELECT n FROM unnest({_MARKS}) n WHERE n >= ?) "
+    f"SELECT WHERE set_config('toa_outbox.calls', CAST(ARRAY(SELECT n FROM unnest({_MARKS}) n WHERE n >= ?) "
     "|| CAST(? AS bigint) AS text), true) IS NULL"
 )
 IS_MARKED = f"? = ANY({_MARKS})"

@@ -115,8 +115,7 @@ def _emit(table: str, row: dict[str, Any], *, has_own_id: bool) -> Operation[str
         outbox = Table(adapter, table)
         event_id = str(row["event_id"])
 
-        size = sum(len(to_bytes(row.get(column))) for column in ("headers", "payload", "payload_bytes"))
-        if size > _MAX_BYTES:
+        if _is_too_large(row):
             raise invalid_argument(
                 "payload and headers are larger than 16 MiB. Store the data elsewhere, and emit its id."
             )
@@ -126,6 +125,16 @@ def _emit(table: str, row: dict[str, Any], *, has_own_id: bool) -> Operation[str
         return event_id
 
     return operation
+
+
+def _is_too_large(row: dict[str, Any]) -> bool:
+    headers = row["headers"] or ""
+    payload = row.get("payload") or row["payload_bytes"]
+
+    # A character takes at most 4 bytes, so most rows need no encoding.
+    if 4 * (len(headers) + len(payload)) <= _MAX_BYTES:
+        return False
+    return len(to_bytes(headers)) + len(to_bytes(payload)) > _MAX_BYTES
 
 
 def _cancel(table: str, event_id: str) -> Operation[Cancellation]:

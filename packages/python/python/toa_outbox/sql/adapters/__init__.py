@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+from functools import lru_cache
 from typing import Any
 
 from .base import DIALECTS, Adapter
@@ -13,7 +14,7 @@ from .django import DjangoAdapter
 def adapt(source: Any) -> Adapter:
     """Raises `TypeError` for anything that does not stand for a single connection."""
     # Unlike `type`, `__class__` sees through the proxies of instrumentation libraries.
-    libraries = [base.__module__.partition(".")[0] for base in source.__class__.__mro__]
+    libraries = _libraries_of(source.__class__)
 
     if "sqlalchemy" in libraries:
         from .sqlalchemy import adapt_sqlalchemy
@@ -43,3 +44,8 @@ def adapt(source: Any) -> Adapter:
         f"Django), got {type(source).__name__}. A pool or an Engine would write outside your transaction. "
         "With Django, use toa_outbox.django."
     )
+
+
+@lru_cache
+def _libraries_of(cls: type) -> tuple[str, ...]:
+    return tuple(base.__module__.partition(".")[0] for base in cls.__mro__)

@@ -6,6 +6,7 @@ import itertools
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from functools import lru_cache
 from typing import Any, NamedTuple, TypeVar
 
 T = TypeVar("T")
@@ -69,6 +70,7 @@ def complete(coroutine: Coroutine[Any, Any, T]) -> T:
     raise AssertionError("a sync adapter suspended")
 
 
+@lru_cache
 def number_placeholders(statement: str, prefix: str) -> str:
     """Replaces each `?` with `prefix` and its position, from 1."""
     numbers = itertools.count(1)

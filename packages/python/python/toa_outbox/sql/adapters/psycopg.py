@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from functools import lru_cache
 from typing import Any
 
 import psycopg
@@ -105,9 +106,13 @@ def _has_ended(transaction: Any) -> bool:
     return transaction is not None and transaction.status != transaction.Status.ACTIVE
 
 
-def _with_placeholders(statement: str, cursor: object) -> str:
-    is_raw = any(base.__name__ in ("RawCursor", "AsyncRawCursor") for base in type(cursor).__mro__)  # since 3.2
-    return number_placeholders(statement, "$") if is_raw else statement.replace("?", "%s")
+def _with_placeholders(statement: str, cursor: Any) -> str:
+    return number_placeholders(statement, "$") if _is_raw(cursor.__class__) else statement.replace("?", "%s")
+
+
+@lru_cache
+def _is_raw(cursor_class: type) -> bool:
+    return any(base.__name__ in ("RawCursor", "AsyncRawCursor") for base in cursor_class.__mro__)  # since 3.2
 
 
 def _options(cursor: object) -> dict[str, bool]:

@@ -5,9 +5,10 @@ from __future__ import annotations
 import sys
 from collections.abc import Sequence
 from contextlib import closing, nullcontext
+from functools import lru_cache
 from typing import Any
 
-from sqlalchemy import Connection, Transaction, event, text
+from sqlalchemy import Connection, TextClause, Transaction, event, text
 from sqlalchemy.orm import Session, SessionTransaction, scoped_session
 
 from .base import Adapter, Operation, Result, T, complete, dialect_named, no_transaction, number_placeholders
@@ -58,8 +59,7 @@ class SqlAlchemyAdapter(Adapter):
         self._require_active()
 
         parameters = {f"p{position}": value for position, value in enumerate(values, 1)}
-        clause = text(number_placeholders(statement, ":p"))
-        with closing(self._connection.execute(clause, parameters)) as result:
+        with closing(self._connection.execute(_to_clause(statement), parameters)) as result:
             if not result.returns_rows:
                 return Result(result.rowcount)
             return Result(result.rowcount, list(result.keys()), [tuple(row) for row in result])
@@ -109,6 +109,11 @@ class AsyncSqlAlchemyAdapter(Adapter):
     async def run_and_commit(self, operation: Operation[T]) -> T:
         result: T = await self._owner.run_sync(lambda _: complete(self._sync.run_and_commit(operation)))
         return result
+
+
+@lru_cache
+def _to_clause(statement: str) -> TextClause:
+    return text(number_placeholders(statement, ":p"))
 
 
 def _keep_transaction_open(connection: Connection, name: str, _context: None) -> None:
