@@ -39,6 +39,7 @@ OPERATIONS = ("emit", "emit ordered", "emit model", "emit many", "inbox")
 SIZES = {"1 KB": 1_000, "100 KB": 100_000}
 DOCUMENTS = 8  # per size
 MANY = 100  # events per transaction
+MIN_ROUNDS = 5
 
 Variant = Callable[[Any], object]
 
@@ -256,7 +257,7 @@ def run_cases(store: MongoDb | Sql, shape: Shape, rounds: int) -> None:
         for operation in OPERATIONS:
             payloads = models if operation == "emit model" else documents
             divisor = (1 if label == "1 KB" else 4) * (25 if operation == "emit many" else 1)
-            result = measure(store, operation, payloads, max(1, rounds // divisor))
+            result = measure(store, operation, payloads, max(MIN_ROUNDS, rounds // divisor))
             print(json.dumps({"store": store.name, "operation": operation, "payload": label, **result}), flush=True)
 
 

@@ -5,10 +5,12 @@ from collections.abc import Callable
 from datetime import datetime, timedelta, timezone
 from random import Random
 from typing import Any, NamedTuple, Optional
+from uuid import UUID
 
 from pydantic import BaseModel
 
 WORDS = ("green", "tea", "kettle", "gift", "wrap", "large", "steel", "cup", "thé", "Größe", "чай", "抹茶", "🍵", '12"')
+LANGUAGES = ("de", "en", "fr", "ja", "ru")
 
 
 class Shape(NamedTuple):
@@ -76,6 +78,50 @@ def generate_order(random: Random, size: int) -> dict[str, Any]:
     return {**order, "lines": fill(generate_line, size - json_size(order))}
 
 
+class Comment(BaseModel):
+    author: str
+    text: str
+    votes: int
+    replies: list["Comment"]
+
+
+class Section(BaseModel):
+    id: UUID
+    body: str
+    translations: dict[str, str]
+    readings: list[list[float]]
+    comments: list[Comment]
+
+
+class Report(BaseModel):
+    published_at: datetime
+    sections: list[Section]
+
+
+def generate_report(random: Random, size: int) -> dict[str, Any]:
+    """Unlike an order, has long texts, arrays of numbers, maps, UUIDs and recursion."""
+
+    def generate_comment(depth: int) -> dict[str, Any]:
+        return {
+            "author": f"user{random.randrange(1000)}",
+            "text": generate_text(random, 5) + "\n",
+            "votes": random.randint(-5, 50),
+            "replies": [generate_comment(depth + 1) for _ in range(random.randrange(2) if depth < 5 else 0)],
+        }
+
+    def generate_section() -> dict[str, Any]:
+        return {
+            "id": UUID(int=random.getrandbits(128), version=4),
+            "body": generate_text(random, random.randint(10, 60)),
+            "translations": {language: generate_text(random, 4) for language in random.sample(LANGUAGES, 2)},
+            "readings": [[round(random.gauss(0, 100), 3) for _ in range(6)] for _ in range(random.randrange(4))],
+            "comments": [generate_comment(0) for _ in range(random.randrange(2))],
+        }
+
+    report = {"published_at": generate_instant(random)}
+    return {**report, "sections": fill(generate_section, size - json_size(report))}
+
+
 def generate_text(random: Random, words: int) -> str:
     return " ".join(random.choices(WORDS, k=words))
 
@@ -96,4 +142,4 @@ def json_size(value: object) -> int:
     return len(json.dumps(value, ensure_ascii=False, default=str).encode())
 
 
-SHAPES = {"orders": Shape(generate_order, Order)}
+SHAPES = {"orders": Shape(generate_order, Order), "reports": Shape(generate_report, Report)}
