@@ -27,7 +27,6 @@ from .refusal import Refusal
 _MAX_DEPTH = 100
 _UUID_SUBTYPE = 4  # of bson.Binary
 
-
 # These exact types are neither models nor containers.
 _SCALARS = frozenset({type(None), bool, int, str, bytes, datetime, date, time, UUID, Decimal})
 
