@@ -26,15 +26,18 @@ const sql = require('toa-outbox/sql')
 const { createPayloads, SHAPES } = require('./data')
 
 const DATABASE = `toa_outbox_js_cost_${process.pid}`
-const WARM_UP_MICROSECONDS = 300_000
-const SAMPLE_MICROSECONDS = 50_000
+const ROUND_MICROSECONDS = 50_000
+const TURN_MICROSECONDS = 10_000
 const MANY = 100
 const KEYS = 16
 
-/** `count` is the number of different payloads. */
+/**
+ * `count` is the number of different payloads, and `warmUpTime` is in microseconds. The compiler's
+ * threads count as CPU time, and optimize a function only after thousands of calls.
+ */
 const SIZES = [
-  { label: '1 KB', bytes: 1024, count: 100 },
-  { label: '100 KB', bytes: 102_400, count: 10 },
+  { label: '1 KB', bytes: 1024, count: 100, warmUpTime: 700_000 },
+  { label: '100 KB', bytes: 102_400, count: 10, warmUpTime: 100_000 },
 ]
 
 const { values: options } = parseArgs({
@@ -233,7 +236,22 @@ function toBody(payload) {
 
 /** Returns a new message as `amqplib` delivers it. */
 function toMessage({ payload }) {
-  const properties = { messageId: randomUUID(), type: 'placed', appId: 'shop.orders', contentType: 'application/json', headers: {} }
+  const properties = {
+    contentType: 'application/json',
+    contentEncoding: undefined,
+    headers: {},
+    deliveryMode: 2,
+    priority: undefined,
+    correlationId: undefined,
+    replyTo: undefined,
+    expiration: undefined,
+    messageId: randomUUID(),
+    timestamp: undefined,
+    type: 'placed',
+    userId: undefined,
+    appId: 'shop.orders',
+    clusterId: undefined,
+  }
   return { content: payload, fields: {}, properties }
 }
 
@@ -244,7 +262,7 @@ function inboxKey({ properties }) {
 /** Measures and prints each operation at each size. A variant writes its inputs in one transaction. */
 async function report(store, operations, clear) {
   for (const [operation, { ours, bare, events = 1, prepare = (payload) => payload }] of Object.entries(operations)) {
-    for (const { label, bytes, count } of SIZES) {
+    for (const { label, bytes, count, warmUpTime } of SIZES) {
       if (!new RegExp(options.only).test(`${store} ${operation} ${label}`)) continue
 
       const payloads = createPayloads(shape, bytes, count).map(prepare)
@@ -254,28 +272,32 @@ async function report(store, operations, clear) {
       }))
       const transactions = events === 1 ? inputs.map((input) => [input]) : [inputs]
 
-      const times = await compare({ ours, bare }, transactions, clear)
+      const times = await compare({ ours, bare }, transactions, warmUpTime, clear)
       console.log(JSON.stringify({ store, operation, payload: label, ...times }))
     }
   }
 }
 
 /** Returns each variant's median CPU time per event, in microseconds. */
-async function compare({ ours, bare }, transactions, clear) {
-  await warmUp(ours, transactions)
-  const length = Math.ceil(SAMPLE_MICROSECONDS / (await warmUp(bare, transactions)))
+async function compare({ ours, bare }, transactions, warmUpTime, clear) {
+  await warmUp(ours, transactions, warmUpTime)
+  const transactionTime = await warmUp(bare, transactions, warmUpTime)
 
-  const batch = Array.from({ length }, (_, index) => transactions[index % transactions.length])
-  const events = batch.flat().length
-  const variants = [ours, bare].map((run) => ({ run, samples: [] }))
+  // The variants take short turns, so that a change in the machine's speed affects both.
+  const turnLength = Math.ceil(TURN_MICROSECONDS / transactionTime)
+  const turns = Math.ceil(ROUND_MICROSECONDS / (turnLength * transactionTime))
+  const events = turns * turnLength * transactions[0].length
+  const variants = [ours, bare].map((run) => ({ run, count: 0, samples: Array(rounds).fill(0) }))
 
   for (let round = 0; round < rounds; round++) {
-    for (const { run, samples } of randomInt(2) ? variants : [...variants].reverse()) {
-      await clear()
+    await clear()
 
-      const start = cpuTime()
-      for (const inputs of batch) await run(inputs)
-      samples.push((cpuTime() - start) / events)
+    for (let turn = 0; turn < turns; turn++) {
+      for (const variant of randomInt(2) ? variants : [...variants].reverse()) {
+        const start = cpuTime()
+        for (let left = turnLength; left > 0; left--) await variant.run(transactions[variant.count++ % transactions.length])
+        variant.samples[round] += (cpuTime() - start) / events
+      }
     }
   }
 
@@ -283,10 +305,10 @@ async function compare({ ours, bare }, transactions, clear) {
 }
 
 /** Returns the mean CPU time of a transaction. */
-async function warmUp(run, transactions) {
+async function warmUp(run, transactions, duration) {
   const start = cpuTime()
   let count = 0
-  while (cpuTime() - start < WARM_UP_MICROSECONDS) await run(transactions[count++ % transactions.length])
+  while (cpuTime() - start < duration) await run(transactions[count++ % transactions.length])
   return (cpuTime() - start) / count
 }
 
