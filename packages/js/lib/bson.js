@@ -56,6 +56,8 @@ function bsonFormat(session, { keepsNonFinite = false } = {}) {
       if (name === '_bsontype') reject('the driver reserves the field _bsontype. Rename it')
     },
 
+    string: (value) => value,
+
     scalar(value, reject) {
       if (!value._bsontype || value[BSON_VERSION] === session.id.id[BSON_VERSION]) return value
       return reject(`this ${value._bsontype} is from another version of the MongoDB driver. With Mongoose, use mongoose.Types`)

@@ -13,7 +13,8 @@ const MAX_DEPTH = 100
  *
  * Each method of `format` returns what to store, or calls `reject(reason)`:
  * - `name(name, reject)` gets the name of a field.
- * - `scalar(value, reject)` gets a string, a valid Date, a Uint8Array, a RegExp or a BSON value.
+ * - `string(value, reject)` gets a string.
+ * - `scalar(value, reject)` gets a valid Date, a Uint8Array, a RegExp or a BSON value.
  *
  * NaN and infinity are refused unless `format.keepsNonFinite` is set.
  */
@@ -26,37 +27,42 @@ function simplify(root, field, format) {
   }
 
   function visit(input, name) {
+    if (isJsonPrimitive(input)) return visitPrimitive(input)
     if (typeof input?.then === 'function') reject('it is a promise or a query. Await it first')
 
-    // A `toJSON` may return parts of the live document, so its fields stay hidden until they are copied.
-    return isMongooseDocument(input)
-      ? withoutHidden(input, () => visitSerialized(documentToJson(input), input))
-      : visitSerialized(serialize(input, name), input)
+    if (isMongooseDocument(input)) return visitDocument(input)
+    if (isScalar(input)) return visitScalar(input)
+    return visitSerialized(serialize(input, name), input)
+  }
+
+  /** A `toJSON` may return parts of the live document, so its fields stay hidden until they are copied. */
+  function visitDocument(document) {
+    return withoutHidden(document, () => visitSerialized(documentToJson(document), document))
   }
 
   function visitSerialized(value, input) {
-    switch (typeof value) {
-      case 'string':
-        return format.scalar(value, reject)
-      case 'number':
-        if (!Number.isFinite(value) && !format.keepsNonFinite) reject(`JSON cannot represent ${value}. Use null or a string`)
-        return value
-      case 'boolean':
-        return value
-      case 'bigint':
-        // Most JSON parsers would round a large integer.
-        return String(value)
-      case 'object':
-        return value === null ? null : visitObject(value, input)
-      default:
-        return undefined
-    }
+    if (isJsonPrimitive(value)) return visitPrimitive(value)
+    // Most JSON parsers would round a large integer.
+    if (typeof value === 'bigint') return String(value)
+    if (typeof value !== 'object') return undefined
+
+    return value !== input && isScalar(value) ? visitScalar(value) : visitObject(value, input)
+  }
+
+  function visitPrimitive(value) {
+    if (typeof value === 'string') return format.string(value, reject)
+
+    const isNonFinite = typeof value === 'number' && !Number.isFinite(value)
+    if (isNonFinite && !format.keepsNonFinite) reject(`JSON cannot represent ${value}. Use null or a string`)
+    return value
+  }
+
+  function visitScalar(value) {
+    if (Number.isNaN(value.getTime?.())) reject('it is an invalid Date')
+    return format.scalar(value, reject)
   }
 
   function visitObject(value, input) {
-    if (types.isDate(value) && Number.isNaN(value.getTime())) reject('it is an invalid Date')
-    if (isScalar(value)) return format.scalar(value, reject)
-
     if (ancestors.includes(input)) reject('it is a circular reference')
     if (ancestors.length === MAX_DEPTH) {
       path.length = 2
@@ -64,7 +70,7 @@ function simplify(root, field, format) {
     }
 
     ancestors.push(input)
-    const result = Array.isArray(value) ? visitArray(value) : visitEntries(entriesOf(value, reject))
+    const result = Array.isArray(value) ? visitArray(value) : visitFields(fieldsOf(value, reject))
     ancestors.pop()
     return result
   }
@@ -79,12 +85,15 @@ function simplify(root, field, format) {
     return result
   }
 
-  function visitEntries(entries) {
+  function visitFields(fields) {
     const result = {}
-    for (const [name, child] of entries) {
+    // V8 optimizes exactly this form of the loop, unlike `Object.entries` or `Object.hasOwn`.
+    for (const name in fields) {
+      if (!Object.prototype.hasOwnProperty.call(fields, name)) continue
+
       format.name(name, reject)
       path.push(name)
-      const value = visit(child, name)
+      const value = visit(fields[name], name)
       path.pop()
 
       if (value === undefined) continue
@@ -100,31 +109,37 @@ function simplify(root, field, format) {
 
 /** Returns the form that `value` gives itself. `name` is its field or index, as `toJSON` expects. */
 function serialize(value, name) {
-  const isObject = typeof value === 'object' && value !== null
-  if (isObject ? isScalar(value) : typeof value !== 'bigint') return value
+  if (typeof value !== 'object' && typeof value !== 'bigint') return value
 
   if (typeof value.toJSON === 'function') return value.toJSON(String(name))
   // The `toBSON` of a Mongoose array would bypass the `toJSON` of its documents.
   return typeof value.toBSON === 'function' && !Array.isArray(value) ? value.toBSON() : value
 }
 
+function isJsonPrimitive(value) {
+  return typeof value === 'string' || typeof value === 'number' || typeof value === 'boolean' || value === null
+}
+
 /** Returns true for an object that MongoDB stores with a type of its own. */
 function isScalar(value) {
-  if (Object.getPrototypeOf(value) === Object.prototype || Array.isArray(value)) return false
+  if (typeof value !== 'object' || Array.isArray(value) || isLiteral(value)) return false
   return typeof value._bsontype === 'string' || types.isDate(value) || types.isUint8Array(value) || types.isRegExp(value)
 }
 
+/** Rules out the checks of `util.types`, each of which is a call into C++. */
+function isLiteral(value) {
+  return Object.getPrototypeOf(value) === Object.prototype
+}
+
 /** Returns the fields of an object or a Map. Rejects an object whose content JSON would lose. */
-function entriesOf(value, reject) {
-  if (types.isMap(value)) {
+function fieldsOf(value, reject) {
+  if (!isLiteral(value) && types.isMap(value)) {
     const hasOtherKey = [...value.keys()].some((key) => typeof key !== 'string')
-    return hasOtherKey ? reject('it is a Map with a key that is not a string') : value
+    return hasOtherKey ? reject('it is a Map with a key that is not a string') : Object.fromEntries(value)
   }
 
   if (isSpreadDocument(value)) reject('it has the internals of a Mongoose document. Put the document in a field instead of spreading it')
-  if (Object.prototype.toString.call(value) === '[object Object]' && !(Symbol.asyncIterator in value)) {
-    return Object.entries(value)
-  }
+  if (Object.prototype.toString.call(value) === '[object Object]' && value[Symbol.asyncIterator] === undefined) return value
 
   const type = value.constructor?.name || 'iterator'
   if (types.isAnyArrayBuffer(value)) return reject(`JSON has no ${type} type. Wrap it in a Uint8Array`)

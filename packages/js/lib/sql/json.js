@@ -12,8 +12,11 @@ const JSON_FORMAT = {
     if (!isStorable(name)) reject('the name of a field contains NUL or a lone surrogate')
   },
 
+  string(value, reject) {
+    return isStorable(value) ? value : reject('it contains NUL or a lone surrogate')
+  },
+
   scalar(value, reject) {
-    if (typeof value === 'string') return isStorable(value) ? value : reject('it contains NUL or a lone surrogate')
     if (types.isDate(value)) return value.toJSON()
     if (types.isUint8Array(value)) return Buffer.from(value).toString('base64')
     return fromBson(value, reject)
