@@ -10,7 +10,7 @@ function isMongooseDocument(value) {
 
 /** Returns true for the result of `{ ...document }`, which has every field, hidden or not. */
 function isSpreadDocument(value) {
-  return '$__' in value && '_doc' in value
+  return value.$__ !== undefined && '_doc' in value
 }
 
 /** Calls `work` while the hidden fields of `document`, and of the documents in it, are undefined. */
@@ -27,32 +27,70 @@ function withoutHidden(document, work) {
 function findHidden(root) {
   const hidden = []
   const seen = new Set()
+  // Looking up a path is slow, and the elements of an array repeat theirs. The results do not outlive
+  // the call, because a schema can change.
+  const rootPaths = new Map()
 
-  // `schema` is that of the document in which `value` is found at `prefix`.
-  function visit(value, schema, prefix) {
+  // `path` is where `value` is found in its document.
+  function visit(value, path) {
     if (typeof value !== 'object' || value === null || seen.has(value)) return
     seen.add(value)
 
     if (isMongooseDocument(value)) {
-      visitFields(value._doc, value.schema, '')
-      visit(Object.values(value.$$populatedVirtuals ?? {}))
+      visitDocument(value)
     } else if (Array.isArray(value) || value instanceof Map) {
-      for (const item of value.values()) visit(item, schema, prefix)
+      // A Mongoose array is a slow proxy that applies getters to the elements of `__array`.
+      const items = path?.hasGetters ? value : (value.__array ?? value)
+      for (const item of items.values()) visit(item, path)
     } else if (isPlain(value)) {
-      visitFields(value, schema, prefix)
+      visitFields(value, path)
     }
   }
 
-  function visitFields(owner, schema, prefix) {
-    for (const [name, value] of Object.entries(owner)) {
-      const isHidden = withElementTypes(schema?.path(prefix + name)).some((type) => type.selected === false)
-      if (isHidden) hidden.push({ owner, name, value })
-      else visit(value, schema, `${prefix}${name}.`)
+  function visitDocument({ _doc: fields, schema, $$populatedVirtuals: virtuals }) {
+    if (!rootPaths.has(schema)) rootPaths.set(schema, new SchemaPath(schema))
+
+    visitFields(fields, rootPaths.get(schema))
+    if (virtuals) visit(Object.values(virtuals))
+  }
+
+  function visitFields(owner, parent) {
+    for (const name of Object.keys(owner)) {
+      const value = owner[name]
+      const path = parent?.child(name)
+      if (path?.isHidden) hidden.push({ owner, name, value })
+      else visit(value, path)
     }
   }
 
   visit(root)
   return hidden
+}
+
+/** A path in a schema, which looks up each of its children once. */
+class SchemaPath {
+  #schema
+  #prefix
+  #children
+
+  constructor(schema, prefix = '', types = []) {
+    this.#schema = schema
+    this.#prefix = prefix
+    this.isHidden = types.some((type) => type.selected === false)
+    this.hasGetters = types.some((type) => type.getters?.length)
+  }
+
+  child(name) {
+    this.#children ??= new Map()
+    return this.#children.get(name) ?? this.#addChild(name)
+  }
+
+  #addChild(name) {
+    const path = this.#prefix + name
+    const child = new SchemaPath(this.#schema, `${path}.`, withElementTypes(this.#schema.path(path)))
+    this.#children.set(name, child)
+    return child
+  }
 }
 
 /** Returns a schema type, and for an array the types of its elements. Mongoose 8 calls those `caster`. */
@@ -72,11 +110,17 @@ function documentToJson(document) {
 
 /** Mongoose makes `{ type: 'Buffer', data }` of a Buffer. */
 function restoreBytes(json) {
+  if (typeof json !== 'object' || json === null) return json
   if (Array.isArray(json)) return json.map(restoreBytes)
   if (!isPlain(json)) return json
 
   if (json.type === 'Buffer' && Array.isArray(json.data)) return Buffer.from(json.data)
-  return Object.fromEntries(Object.entries(json).map(([name, child]) => [name, restoreBytes(child)]))
+
+  const result = { ...json }
+  for (const name of Object.keys(result)) {
+    if (typeof result[name] === 'object') result[name] = restoreBytes(result[name])
+  }
+  return result
 }
 
 /** Makes a document of `state` if it is a plain copy of the document `other`, so that it hides the same. */
