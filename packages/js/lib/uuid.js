@@ -1,30 +1,38 @@
 'use strict'
 
-const { randomBytes } = require('node:crypto')
+const { randomUUID } = require('node:crypto')
 
-/** Unix time in milliseconds in the upper 48 bits, and a counter in the lower 12. */
-let last = 0n
+const MAX_COUNTER = 0xfff
+
+let milliseconds = 0
+let counter = 0
 
 /**
- * Returns the bytes of a UUIDv7 that is monotonic within this process. The timestamp runs ahead of
- * the clock after more than 4096 ids in one millisecond, or if the clock moves backwards.
+ * Returns a UUIDv7 that is monotonic within this process. The timestamp runs ahead of the clock
+ * after more than 4096 ids in one millisecond, or if the clock moves backwards.
  */
-function uuid7() {
-  const now = BigInt(Date.now()) << 12n
-  last = now > last ? now : last + 1n
+function uuid7Text() {
+  const now = Date.now()
+  if (now > milliseconds || counter === MAX_COUNTER) {
+    milliseconds = Math.max(now, milliseconds + 1)
+    counter = 0
+  } else {
+    counter++
+  }
 
-  const milliseconds = last >> 12n
-  const counter = last & 0xfffn
-  const version = 7n
-
-  const bytes = randomBytes(16)
-  bytes.writeBigUInt64BE((milliseconds << 16n) | (version << 12n) | counter)
-  bytes[8] = (bytes[8] & 0x3f) | 0x80 // RFC 9562 variant bits
-  return bytes
+  // A UUIDv4 ends with the same variant and random bits, and Node.js generates those in batches.
+  const random = randomUUID().slice(19)
+  const high = toHex(Math.floor(milliseconds / 0x10000), 8)
+  return `${high}-${toHex(milliseconds % 0x10000, 4)}-7${toHex(counter, 3)}-${random}`
 }
 
-function uuid7Text() {
-  return uuid7().toString('hex').replace(/(.{8})(.{4})(.{4})(.{4})/, '$1-$2-$3-$4-')
+/** Like `uuid7Text`, but returns the bytes. */
+function uuid7() {
+  return Buffer.from(uuid7Text().replaceAll('-', ''), 'hex')
+}
+
+function toHex(number, digits) {
+  return number.toString(16).padStart(digits, '0')
 }
 
 module.exports = { uuid7, uuid7Text }
