@@ -100,7 +100,9 @@ function constantTimeEqual(actual, expected) {
 function header(headers, name) {
   if (typeof headers.get === 'function') return headers.get(name)
   if (name in headers) return headers[name]
-  return headers[Object.keys(headers).find((key) => key.toLowerCase() === name)]
+
+  const found = Object.keys(headers).find((key) => key.length === name.length && key.toLowerCase() === name)
+  return found && headers[found]
 }
 
 module.exports = { header, InvalidSignature, parseSecret, SECRET_PREFIX, signedId, verify }
