@@ -15,8 +15,13 @@ const { hasEnded } = require('./guard')
 
 const TABLES = { postgres: PostgresTable, mysql: MysqlTable, sqlite: SqliteTable }
 
-/** Runs `operation(adapter)`. Returns a promise, unless the adapter is synchronous. */
-function run(source, operation) {
+/**
+ * Runs `operation(adapter, ...args)`. Returns a promise, unless the adapter is synchronous.
+ *
+ * Declare a frequent operation once, and pass it `args`. The first call of each new generator
+ * function is slow, because it gets a prototype of its own.
+ */
+function run(source, operation, ...args) {
   let adapter
   try {
     adapter = adapt(source)
@@ -24,16 +29,18 @@ function run(source, operation) {
     return Promise.reject(error)
   }
 
-  const steps = operation(adapter)
+  const steps = operation(adapter, ...args)
   return adapter.isSync ? runSync(steps) : runAsync(steps)
 }
 
 /** Like `run`, but refuses a handle that is known to have no transaction. */
-function runInTransaction(source, operation) {
-  return run(source, function* (adapter) {
-    if (adapter.isRoot || hasEnded(source)) throw noTransactionError()
-    return yield* operation(adapter)
-  })
+function runInTransaction(source, operation, ...args) {
+  return run(source, ifInTransaction, source, operation, args)
+}
+
+function* ifInTransaction(adapter, source, operation, args) {
+  if (adapter.isRoot || hasEnded(source)) throw noTransactionError()
+  return yield* operation(adapter, ...args)
 }
 
 function runSync(steps) {
@@ -70,7 +77,8 @@ function* openAutocommitting(adapter, name) {
 
 /** PostgreSQL rejects NUL, and UTF-8 cannot encode lone surrogates. */
 function isStorable(text) {
-  return !/[\0\p{Surrogate}]/u.test(text)
+  // Node.js 18 lacks `isWellFormed`, which is several times faster.
+  return !text.includes('\0') && (text.isWellFormed?.() ?? !/\p{Surrogate}/u.test(text))
 }
 
 module.exports = { isStorable, openAutocommitting, openTable, run, runInTransaction }

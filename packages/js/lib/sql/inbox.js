@@ -34,16 +34,7 @@ class Inbox {
   }
 
   claim(tx, consumer, message) {
-    const { table } = this
-    return runInTransaction(tx, function* (adapter) {
-      const key = recordId(consumer, message)
-      if (!isStorable(key) || Buffer.byteLength(key) > MAX_KEY_BYTES) {
-        throw new TypeError(`The inbox key must be at most ${MAX_KEY_BYTES} bytes, without NUL or lone surrogates`)
-      }
-
-      const inbox = yield* openTable(adapter, table)
-      return yield* inbox.insert({ message_key: key }, 'message_key')
-    })
+    return runInTransaction(tx, claimMessage, this.table, consumer, message)
   }
 
   async prune(db, { keepDays = 30, ...rest } = {}) {
@@ -60,6 +51,16 @@ class Inbox {
       return yield* inbox.execute(`DELETE FROM ${inbox.quoted} WHERE handled_at < ${cutoff}`)
     })
   }
+}
+
+function* claimMessage(adapter, table, consumer, message) {
+  const key = recordId(consumer, message)
+  if (!isStorable(key) || Buffer.byteLength(key) > MAX_KEY_BYTES) {
+    throw new TypeError(`The inbox key must be at most ${MAX_KEY_BYTES} bytes, without NUL or lone surrogates`)
+  }
+
+  const inbox = yield* openTable(adapter, table)
+  return yield* inbox.insert({ message_key: key }, 'message_key')
 }
 
 function isInbox(columns) {

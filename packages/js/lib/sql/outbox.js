@@ -25,14 +25,16 @@ const MAX_BYTES = 16 << 20
 const MAX_IDENTIFIER_BYTES = 255
 
 function emit(tx, event = {}, { table = 'outbox', integrity = false, ...rest } = {}) {
-  return runInTransaction(tx, function* (adapter) {
-    rejectUnknownOptions('emit', rest)
-    const row = buildRow(event, integrity)
-    validateSize(row)
+  return runInTransaction(tx, emitEvent, event, { table, integrity, rest })
+}
 
-    const outbox = yield* openTable(adapter, table)
-    return yield* writeEvent(outbox, row, event.id != null)
-  })
+function* emitEvent(adapter, event, { table, integrity, rest }) {
+  rejectUnknownOptions('emit', rest)
+  const row = buildRow(event, integrity)
+  validateSize(row)
+
+  const outbox = yield* openTable(adapter, table)
+  return yield* writeEvent(outbox, row, event.id != null)
 }
 
 /** Inserts the row unless the same event is stored, and returns its id. Throws `IdTaken` for another. */
@@ -89,24 +91,23 @@ function buildRow({ name, payload, contentType, key, tenant, headers, id, notBef
 
   const allHeaders = withTenant(withTrace(validateHeaders(headers)), tenant)
   // The digest covers these columns in this order.
-  const content = {
+  const row = {
     name,
     msg_key: key == null ? null : validateIdentifier(formatKey(key) ?? key, 'A non-integer key'),
     headers: Object.keys(allHeaders).length ? encode(allHeaders, 'headers') : null,
-    ...encodePayload(message.payload, contentType),
   }
+  Object.assign(row, encodePayload(message.payload, contentType))
 
-  return {
-    ...content,
-    digest: integrity ? digest(Object.values(content)) : null,
-    not_before: notBefore == null ? null : validateNotBefore(notBefore).getTime(),
-    event_id: id == null ? uuid7Text() : validateIdentifier(id, 'The event id'),
-  }
+  row.digest = integrity ? digest(Object.values(row)) : null
+  row.not_before = notBefore == null ? null : validateNotBefore(notBefore).getTime()
+  row.event_id = id == null ? uuid7Text() : validateIdentifier(id, 'The event id')
+  return row
 }
 
 function validateSize({ payload, headers, payload_bytes: bytes }) {
-  const size = [payload, headers, bytes].reduce((sum, part) => sum + Buffer.byteLength(part ?? ''), 0)
-  if (size > MAX_BYTES) {
+  const sum = (measure) => measure(payload ?? '') + measure(headers ?? '') + measure(bytes ?? '')
+  // Counting bytes scans the text. A UTF-16 code unit takes at most three.
+  if (sum((part) => 3 * part.length) > MAX_BYTES && sum(Buffer.byteLength) > MAX_BYTES) {
     throw invalidArgument('payload and headers are larger than 16 MiB. Store the data elsewhere, and emit its id')
   }
 }
