@@ -1,5 +1,7 @@
 'use strict'
 
+const MAX_STATEMENTS = 100
+
 /** Returns an adapter whose `send(sql, values)` resolves to the result of a driver. */
 function fromDriver(dialect, isRoot, send) {
   // mysql2 resolves to `[result, fields]`.
@@ -59,9 +61,30 @@ const betterSqlite3 = {
     dialect: 'sqlite',
     isSync: true,
     isRoot: !db.inTransaction,
+    // The driver refuses booleans, and binds numbers as floats. Ours are all integers.
+    toParameter: (value) => (typeof value === 'boolean' || typeof value === 'number' ? BigInt(value) : value),
+    isIdleInTransaction: () => db.inTransaction,
     query: (sql, values) => db.prepare(sql).all(values),
     execute: (sql, values) => db.prepare(sql).run(values).changes,
+    executeInTransaction: (sql, values) => prepareOnce(db, sql).run(values).changes,
   }),
+}
+
+/** The compiled statements of each SQLite database, by their text. */
+const statements = new WeakMap()
+
+/** Compiling an insert and its triggers takes longer than running it. SQLite recompiles it after DDL. */
+function prepareOnce(db, sql) {
+  if (!statements.has(db)) statements.set(db, new Map())
+  const cache = statements.get(db)
+
+  const cached = cache.get(sql)
+  if (cached) return cached
+
+  const statement = db.prepare(sql)
+  if (cache.size === MAX_STATEMENTS) cache.clear()
+  cache.set(sql, statement)
+  return statement
 }
 
 module.exports = { betterSqlite3, fromDriver, inline, mysql2, pg, postgresJs }

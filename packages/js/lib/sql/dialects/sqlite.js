@@ -1,7 +1,7 @@
 'use strict'
 
 const { noTransactionError, unwrapError } = require('../errors')
-const { Table, updateOwnEndpoint, valueOf } = require('./table')
+const { placeholders, Table, updateOwnEndpoint, valueOf } = require('./table')
 
 // SQLite has no function that reports a transaction. If this succeeds, there was none, and the write
 // after it is in a transaction that we roll back.
@@ -27,7 +27,7 @@ class SqliteTable extends Table {
 
   *insert(row, unique) {
     const columns = Object.keys(row)
-    const insert = `INSERT INTO ${this.quoted} (${columns}) VALUES (${columns.map(() => '?')})`
+    const insert = `INSERT INTO ${this.quoted} (${columns}) VALUES (${placeholders(columns)})`
 
     const statement = unique ? `${insert} ON CONFLICT (${unique}) DO NOTHING` : insert
     return yield* this.#write(statement, Object.values(row))
@@ -44,7 +44,7 @@ class SqliteTable extends Table {
 
   *saveEndpoint(row) {
     const columns = Object.keys(row)
-    const insert = `INSERT INTO ${this.quoted} AS stored (${columns}) VALUES (${columns.map(() => '?')})`
+    const insert = `INSERT INTO ${this.quoted} AS stored (${columns}) VALUES (${placeholders(columns)})`
     return yield* this.#write(`${insert} ${updateOwnEndpoint(row)}`, Object.values(row))
   }
 
@@ -61,6 +61,8 @@ class SqliteTable extends Table {
 
   /** Returns true if the statement wrote a row. Throws if there is no transaction. */
   *#write(execute, values) {
+    if (this.adapter.isIdleInTransaction?.()) return yield* this.writeWhileIdle(execute, values)
+
     const [check, write] = yield* this.send([CHECK, { execute, values }])
 
     if (!check.reason) {

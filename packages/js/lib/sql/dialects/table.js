@@ -7,8 +7,11 @@
 // and after the database has rolled back on its own. The check and the write are sent in the same
 // tick, so that no statement can get in between.
 //
+// The check is not needed if the database has reported a transaction, and nothing has been sent or
+// queued since. An adapter that can tell has `isIdleInTransaction` and `executeInTransaction`.
+//
 // Text and bytes travel in both directions as base64 or hex, which no character set, type parser or
-// placeholder syntax alters.
+// placeholder syntax alters. An adapter that needs no such protection has `toParameter`.
 
 /**
  * A dialect defines `encoding` and `now`; the SQL fragments `addParameter`,
@@ -21,8 +24,8 @@ class Table {
 
   constructor(adapter, name, quote = '"') {
     this.adapter = adapter
-    this.quoted = name.replace(/[^.]+/g, `${quote}$&${quote}`)
-    this.unqualified = name.split('.').pop()
+    this.quoted = quote + name.replace('.', `${quote}.${quote}`) + quote
+    this.unqualified = name.slice(name.indexOf('.') + 1)
   }
 
   /** Throws if a statement would begin a transaction that nothing ends. Only MySQL has such a mode. */
@@ -38,6 +41,12 @@ class Table {
   *execute(statement, values) {
     const [count] = yield* this.send([{ execute: statement, values }])
     return valueOf(count)
+  }
+
+  /** Returns true if the statement wrote a row. Call it only while `adapter.isIdleInTransaction()`. */
+  *writeWhileIdle(statement, values) {
+    const count = yield this.adapter.executeInTransaction(...this.#bind(statement, values))
+    return valueOf({ value: count }) > 0
   }
 
   /** Returns the columns of the rows that match `clauses`, each as a Buffer or null. */
@@ -74,12 +83,14 @@ class Table {
 
   /** Returns the SQL and its parameters. Numbers, booleans and nulls are inlined, and text and bytes encoded. */
   #bind(statement, values) {
+    if (this.adapter.toParameter) return [statement, values.map(this.adapter.toParameter)]
+
     const parameters = []
     let position = 0
 
     const sql = statement.replaceAll('?', () => {
       const value = values[position++]
-      if (value === null || ['number', 'boolean'].includes(typeof value)) return String(value)
+      if (value === null || typeof value === 'number' || typeof value === 'boolean') return String(value)
 
       const parameter = this.addParameter(Buffer.from(value).toString(this.encoding), parameters)
       return typeof value === 'string' ? this.decodeText(parameter) : this.decodeBytes(parameter)
@@ -109,6 +120,10 @@ function valueOf({ value, reason }) {
   )
 }
 
+function placeholders(columns) {
+  return '?' + ',?'.repeat(columns.length - 1)
+}
+
 /** Returns the columns that saving an endpoint may change. */
 function mutableColumns(row) {
   return Object.keys(row).filter((column) => column !== 'id' && column !== 'tenant')
@@ -120,4 +135,4 @@ function updateOwnEndpoint(row) {
   return `ON CONFLICT (id) DO UPDATE SET ${updates} WHERE stored.tenant = excluded.tenant`
 }
 
-module.exports = { mutableColumns, Table, updateOwnEndpoint, valueOf }
+module.exports = { mutableColumns, placeholders, Table, updateOwnEndpoint, valueOf }
