@@ -1,15 +1,16 @@
 'use strict'
 
-// An idle connection of better-sqlite3 knows whether it is in a transaction, so its writes
+// An idle connection of `pg` or better-sqlite3 knows whether it is in a transaction, so its writes
 // need no statement that checks.
 
 const assert = require('node:assert/strict')
 const { beforeEach, test } = require('node:test')
+const { setImmediate } = require('node:timers/promises')
 
 const { cancel, emit, Inbox, reset } = require('toa-outbox/sql')
 const { createRandom } = require('../../bench/data')
 const { createGenerator } = require('../random-payloads')
-const { dialect, pool, query, transaction } = require('./drivers')
+const { connect, dialect, pool, query, transaction } = require('./drivers')
 
 const NO_TRANSACTION = /TypeError: .*must be a connection in a transaction/
 const isSqlite = dialect === 'sqlite'
@@ -71,6 +72,36 @@ test('a rollback while the payload is encoded is noticed', async () => {
 
   const payload = { toJSON: () => void db.query('ROLLBACK') }
   await assert.rejects(async () => emit(db, { ...event, payload }), NO_TRANSACTION).finally(() => db.release())
+  await assertNothingWritten()
+})
+
+test('pg: a write takes one statement', { skip: isSqlite }, async (t) => {
+  const db = await connect(t)
+  await db.query('BEGIN')
+
+  const { mock } = t.mock.method(db, 'query')
+  await emit(db, event)
+  assert.equal(mock.callCount(), 1)
+})
+
+test('pg: a write behind a rollback that a wrapper delays is refused', { skip: isSqlite }, async (t) => {
+  const db = await connect(t)
+  await db.query('BEGIN')
+
+  const send = db.query.bind(db)
+  db.query = (...args) => setImmediate().then(() => send(...args))
+  await Promise.all([db.query('ROLLBACK'), assert.rejects(emit(db, event), NO_TRANSACTION)])
+
+  await db.query('SELECT 1')
+  await assertNothingWritten()
+})
+
+test('pg: a write is refused in a callback that runs before a queued rollback', { skip: isSqlite }, async (t) => {
+  const db = await connect(t)
+  await db.query('BEGIN')
+
+  const emitting = new Promise((resolve) => db.query('SELECT 1', () => resolve(emit(db, event))))
+  await Promise.all([db.query('ROLLBACK'), assert.rejects(emitting, NO_TRANSACTION)])
   await assertNothingWritten()
 })
 

@@ -1,5 +1,7 @@
 'use strict'
 
+const { noTransactionError } = require('../errors')
+
 const MAX_STATEMENTS = 100
 
 /** Returns an adapter whose `send(sql, values)` resolves to the result of a driver. */
@@ -31,8 +33,30 @@ const pg = {
   accepts: (source) => source.getTransactionStatus || source.totalCount !== undefined,
   adapt(client) {
     const isPool = client.totalCount !== undefined
-    return fromDriver('postgres', isPool, (text, values) => client.query({ text, values, rowMode: 'array' }))
+    const adapter = fromDriver('postgres', isPool, (text, values) => client.query({ text, values, rowMode: 'array' }))
+
+    adapter.isIdleInTransaction = () => isIdle(client) && client.getTransactionStatus() === 'T'
+    adapter.executeInTransaction = (text, values) => client.query(text, requireTransaction(client, values)).then(countRows)
+    return adapter
   },
+}
+
+/** Returns true if a `pg` client's status is current. Without these private parts, it returns false. */
+function isIdle(client) {
+  return !client.pipeline && client.readyForQuery === true && client._queryQueue?.length === 0
+}
+
+/**
+ * Makes `pg` check the status again when it sends the values. A wrapper of `query` may be holding
+ * back a ROLLBACK that the client does not know about yet.
+ */
+function requireTransaction(client, [first, ...others]) {
+  function toPostgres() {
+    if (client.getTransactionStatus() === 'I') throw noTransactionError()
+    return first
+  }
+
+  return [{ toPostgres }, ...others]
 }
 
 const mysql2 = {

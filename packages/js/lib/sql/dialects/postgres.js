@@ -1,7 +1,7 @@
 'use strict'
 
 const { noTransactionError } = require('../errors')
-const { Table, updateOwnEndpoint, valueOf } = require('./table')
+const { placeholders, Table, updateOwnEndpoint, valueOf } = require('./table')
 
 const JSON_COLUMNS = ['headers', 'payload']
 const SETTING = "'toa_outbox.in_transaction'"
@@ -34,9 +34,10 @@ class PostgresTable extends Table {
   *insert(row, unique, condition = 'true', conditionValues = []) {
     const columns = Object.keys(row)
     const marks = columns.map((column) => (JSON_COLUMNS.includes(column) ? 'CAST(? AS json)' : '?'))
-    const insert = `INSERT INTO ${this.quoted} (${columns}) SELECT ${marks} WHERE ${this.#inTransaction} AND ${condition}`
+    const insert = `INSERT INTO ${this.quoted} (${columns}) SELECT ${marks}`
+    const onConflict = unique ? ` ON CONFLICT (${unique}) DO NOTHING` : ''
 
-    const statement = unique ? `${insert} ON CONFLICT (${unique}) DO NOTHING` : insert
+    const statement = (check) => `${insert} WHERE ${check} AND ${condition}${onConflict}`
     return yield* this.#write(statement, [...Object.values(row), ...conditionValues])
   }
 
@@ -55,7 +56,7 @@ class PostgresTable extends Table {
 
   /** Returns true if a row matched. */
   *delete(condition, values) {
-    return yield* this.#write(`DELETE FROM ${this.quoted} WHERE ${this.#inTransaction} AND ${condition}`, values)
+    return yield* this.#write((check) => `DELETE FROM ${this.quoted} WHERE ${check} AND ${condition}`, values)
   }
 
   /**
@@ -65,8 +66,8 @@ class PostgresTable extends Table {
    */
   *saveEndpoint(row) {
     const columns = Object.keys(row)
-    const insert = `INSERT INTO ${this.quoted} AS stored (${columns}) SELECT ${columns.map(() => '?')} WHERE ${this.#inTransaction}`
-    return yield* this.#write(`${insert} ${updateOwnEndpoint(row)}`, Object.values(row))
+    const insert = `INSERT INTO ${this.quoted} AS stored (${columns}) SELECT ${placeholders(columns)}`
+    return yield* this.#write((check) => `${insert} WHERE ${check} ${updateOwnEndpoint(row)}`, Object.values(row))
   }
 
   /** Returns the column names, or none if the table does not exist. */
@@ -91,10 +92,16 @@ class PostgresTable extends Table {
     END $$`)
   }
 
-  /** Returns true if the statement wrote a row. Throws if there is no transaction. */
+  /**
+   * Returns true if the statement wrote a row. Throws if there is no transaction.
+   * `statement(check)` returns SQL that writes only if the condition `check` holds.
+   */
   *#write(statement, values) {
+    if (this.adapter.isIdleInTransaction?.()) return yield* this.writeWhileIdle(statement('true'), values)
+
     // `RETURNING 1` names no column, so it needs no SELECT privilege.
-    const query = `WITH written AS (${statement} RETURNING 1) SELECT count(*)::text AS c0 FROM written HAVING ${this.#inTransaction}`
+    const written = `${statement(this.#inTransaction)} RETURNING 1`
+    const query = `WITH written AS (${written}) SELECT count(*)::text AS c0 FROM written HAVING ${this.#inTransaction}`
 
     const outcomes = yield* this.send([{ query: this.#markTransaction }, { query, values }])
     const [, rows] = outcomes.map(valueOf)
