@@ -75,13 +75,18 @@ test('a rollback while the payload is encoded is noticed', async () => {
   await assertNothingWritten()
 })
 
-test('pg: a write takes one statement', { skip: isSqlite }, async (t) => {
+test('pg: a write takes one statement, or two behind another', { skip: isSqlite }, async (t) => {
   const db = await connect(t)
   await db.query('BEGIN')
 
   const { mock } = t.mock.method(db, 'query')
   await emit(db, event)
   assert.equal(mock.callCount(), 1)
+
+  const pending = db.query('SELECT 1')
+  mock.resetCalls()
+  await Promise.all([pending, emit(db, event)])
+  assert.equal(mock.callCount(), 2)
 })
 
 test('pg: a write behind a rollback that a wrapper delays is refused', { skip: isSqlite }, async (t) => {
@@ -96,14 +101,18 @@ test('pg: a write behind a rollback that a wrapper delays is refused', { skip: i
   await assertNothingWritten()
 })
 
-test('pg: a write is refused in a callback that runs before a queued rollback', { skip: isSqlite }, async (t) => {
-  const db = await connect(t)
-  await db.query('BEGIN')
+for (const pipeline of [false, true]) {
+  const mode = pipeline ? ' in pipeline mode' : ''
 
-  const emitting = new Promise((resolve) => db.query('SELECT 1', () => resolve(emit(db, event))))
-  await Promise.all([db.query('ROLLBACK'), assert.rejects(emitting, NO_TRANSACTION)])
-  await assertNothingWritten()
-})
+  test(`pg: a write is refused in a callback that runs before a queued rollback${mode}`, { skip: isSqlite }, async (t) => {
+    const db = await connect(t, { pipeline })
+    await db.query('BEGIN')
+
+    const emitting = new Promise((resolve) => db.query('SELECT 1', () => resolve(emit(db, event))))
+    await Promise.all([db.query('ROLLBACK'), assert.rejects(emitting, NO_TRANSACTION)])
+    await assertNothingWritten()
+  })
+}
 
 test('better-sqlite3: a statement is compiled once, and survives DDL', { skip: !isSqlite }, async (t) => {
   const table = 'idle_inbox'
