@@ -28,7 +28,7 @@ async fn uncheck_canary(browser: &Browser) {
 }
 
 /// Starts an action through the API, and returns its id.
-async fn start(console: &Console, form: &str) -> String {
+pub(super) async fn start(console: &Console, form: &str) -> String {
     let client = Client::bearer(console, WRITE_TOKEN);
     let response = client.post("/api/actions", form).await;
     assert_eq!(response.status, 200, "{}", response.body);
@@ -37,7 +37,7 @@ async fn start(console: &Console, form: &str) -> String {
 }
 
 /// Waits until the action `id` has ended, and returns its entry.
-async fn result(console: &Console, id: &str) -> Value {
+pub(super) async fn result(console: &Console, id: &str) -> Value {
     eventually(TIMEOUT, "the action ends", async || {
         let entry = console.json(&format!("/api/actions?id={id}")).await[0].take();
         entry["outcome"].is_string().then_some(entry)
@@ -361,16 +361,4 @@ async fn audit_log_is_paged_while_actions_are_added() {
     let rest = console.json(&format!("/api/actions?before={last}")).await;
     assert_eq!(rest.as_array().unwrap().len(), 1);
     assert_eq!(rest[0]["subject"], "sink shop, reason r0.");
-}
-
-#[store_test(mongodb, sqlite)]
-async fn replay_of_a_retrying_row_waits_for_its_next_attempt() {
-    let console = with_dead_letters(0).await;
-    console.publish_row().await;
-    let later = bson::DateTime::from_millis(test_support::now_millis() + 3_600_000);
-    let failed = state::retrying_fields("shop/*", later);
-    console.insert_with(events(1), failed).await;
-
-    let id = start(&console, "action=replay&sink=shop&state=retrying").await;
-    assert_eq!(result(&console, &id).await["outcome"], "1 delivered");
 }

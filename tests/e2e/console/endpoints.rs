@@ -1,9 +1,13 @@
 //! The deliveries of one endpoint, for its application and for an operator.
 
 use serde_json::Value;
-use test_support::{Fixture, TIMEOUT, eventually, store_test};
+use test_support::{Fixture, Reply, TIMEOUT, eventually, store_test};
 
-use super::{Console, WRITE_TOKEN, http::Client};
+use super::{
+    Console, WRITE_TOKEN,
+    actions::{result, start},
+    http::Client,
+};
 
 /// Returns a console whose endpoints `a` and `b` have `count` dead letters each.
 async fn with_dead_letters(count: usize) -> Console {
@@ -112,4 +116,21 @@ async fn reused_id_does_not_show_the_deliveries_of_its_former_tenant() {
         .json(&format!("/api/row?endpoint=a&id={former}"))
         .await;
     assert!(found.as_array().unwrap().is_empty(), "{found}");
+}
+
+#[store_test(mongodb, sqlite)]
+async fn redelivery_of_a_retrying_row_waits_for_its_next_attempt() {
+    let shop = Fixture::empty().await.with_endpoints("");
+    let console = Console::start(shop.init().await).await;
+    console.save_endpoint(&console.endpoint("a", "acme")).await;
+    console.hook.respond_with(|_| Reply::status(500));
+    console.emit_for("acme", "placed", 1).await;
+    console
+        .wait_listed("--endpoint a --state retrying", 1)
+        .await;
+
+    console.hook.respond_with(|_| Reply::status(204));
+    let row = console.list_ids("--endpoint a").await.remove(0);
+    let id = start(&console, &format!("action=replay&endpoint=a&id={row}")).await;
+    assert_eq!(result(&console, &id).await["outcome"], "1 delivered");
 }

@@ -124,7 +124,7 @@ async fn retention_of_another_outbox_leaves_that_of_the_deliveries() {
     shop.run(&["init", &shop.outbox, "--retention", "1h"]).await;
 
     let output = shop.run("init webhook_endpoints_toa_fanout").await.text();
-    assert!(output.contains("kept for 30d"), "{output}");
+    assert!(output.contains("kept for 30 days"), "{output}");
 }
 
 #[store_test(mongodb, postgres)]
