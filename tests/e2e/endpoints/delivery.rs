@@ -78,7 +78,7 @@ async fn only_listed_headers_are_forwarded() {
 async fn repeated_fan_out_writes_no_second_row() {
     let shop = shop("").await;
     register(&shop, "a", "acme").await;
-    let rows = vec![tenant_event("acme", "placed"), tenant_event("acme", "paid")];
+    let rows = [tenant_event("acme", "placed"), tenant_event("acme", "paid")];
     let _sidecar = shop.start().ready().await;
 
     // As after a crash between the two writes, or a restore of only the outbox.
