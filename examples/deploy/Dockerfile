@@ -14,8 +14,6 @@ FROM debian:bookworm-slim
 COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
 COPY --from=build /src/target/release/toa-outbox /usr/local/bin/
 COPY --from=build /src/LICENSE-* /src/THIRD-PARTY.txt /usr/share/doc/toa-outbox/
-# Makes glibc return large buffers to the system, instead of keeping them for each thread.
-ENV MALLOC_MMAP_THRESHOLD_=1048576
 # Run as an unprivileged user.
 USER 65532:65532
 # Serves /livez, /readyz and /metrics when run with `--listen 0.0.0.0:9464`.
