@@ -431,7 +431,7 @@ fn configured_sinks(
         .into_iter()
         .map(|(name, selector)| {
             let mut patterns = selector.full_names(outboxes.iter().map(|outbox| &outbox.component));
-            // That is no pattern of the user's, and its outbox may not exist before the first event.
+            // That is not the user's pattern, and its outbox may not exist before the first event.
             patterns.retain(|pattern| !is_fanout(pattern));
             ConfiguredSink {
                 is_registered: registered.contains(&*name),

@@ -133,7 +133,7 @@ impl Subject {
         }
     }
 
-    /// Returns the secrets of which one must have signed `request`. There are none if it is too late.
+    /// Returns the secrets of which one must have signed `request`, or none if it is too late.
     fn valid_secrets(&self, request: &Request) -> Vec<String> {
         let sent_at = request.header("webhook-timestamp").parse::<i64>().unwrap() * 1000;
         let is_late = self

@@ -92,7 +92,7 @@ impl Relay {
         self.outboxes.wake_pumps();
     }
 
-    /// Returns `true` if an attached outbox has lost its manifest, as in a database that was dropped.
+    /// Returns `true` if an attached outbox has lost its manifest, as in a dropped database.
     pub(crate) fn has_lost_manifest(&self) -> bool {
         let snapshot = self.registry.snapshot();
         let outboxes = self.outboxes.list();

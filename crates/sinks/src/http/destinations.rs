@@ -3,7 +3,7 @@
 //! A template may yield one URL per tenant, or one per entity. All of them are on one host, so they
 //! share one partition, whose concurrency limit and circuit breaker protect that host. Only a URL
 //! that has failed is *isolated* in a partition of its own, until it accepts a message again. If
-//! dozens of URLs fail in a row, the host is the likely cause, and the shared partition handles that.
+//! dozens of URLs fail in a row, the host is the likely cause, which the shared partition handles.
 
 use std::{
     collections::HashMap,

@@ -85,8 +85,8 @@ pub fn endpoint_key(id: &str) -> Cow<'_, str> {
 /// Returns the range that has the row ids of all deliveries to an endpoint, and of no others. Each
 /// starts with the start of the range.
 ///
-/// With a `tenant`, the range leaves out those of an earlier endpoint of another tenant that had the
-/// same id.
+/// With a `tenant`, the range leaves out those of an earlier endpoint of another tenant that had
+/// the same id.
 pub fn delivery_ids(endpoint: &str, tenant: Option<&str>) -> Range<String> {
     let mut prefix = endpoint_key(endpoint).into_owned();
     if let Some(tenant) = tenant {
