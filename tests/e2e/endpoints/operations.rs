@@ -1,7 +1,12 @@
 //! Setting endpoints up, and listing and replaying their deliveries.
 
+use std::fs;
+
 use bson::doc;
-use test_support::{Fixture, Reply, SECRET, TIMEOUT, eventually, store_test};
+use test_support::{
+    Fixture, Reply, SECRET, TIMEOUT, eventually, features::clients::assert_succeeds_with,
+    store_test,
+};
 
 use super::{answer, register, shop};
 
@@ -199,4 +204,47 @@ async fn table_of_the_application_may_have_numbers_and_arrays() {
     shop.wait_received("7", &ids).await;
     shop.wait_published().await;
     assert_eq!(shop.received("7").len(), 1);
+}
+
+#[store_test(mongodb, postgres, sqlite)]
+async fn documented_erasure_leaves_nothing_of_a_customer() {
+    let shop = shop("").await;
+    let _sidecar = shop.start().ready().await;
+    answer(&shop, "ep_1", Reply::status(410));
+    for (id, tenant) in [("ep_1", "acme"), ("ep_2", "globex")] {
+        register(&shop, id, tenant).await;
+        shop.emit_for(tenant, "placed", 1).await;
+    }
+    // The event, its dead letter and the notice.
+    shop.wait_listed("--where headers.toa-tenant=acme", 3).await;
+    shop.wait_listed("--where headers.toa-tenant=globex", 2)
+        .await;
+
+    let page = include_str!("../../../docs/guides/customer-webhooks.md");
+    let (_, section) = page.split_once("## Erase a customer").unwrap();
+    let block = |language| {
+        section
+            .split("```")
+            .find_map(|it| it.strip_prefix(language))
+            .unwrap()
+    };
+    if shop.store.is_mongo() {
+        let script = shop.dir().join("erase.js");
+        fs::write(&script, block("js\n")).unwrap();
+        let command = ["node", "mongosh.js", &shop.url, script.to_str().unwrap()];
+        assert_succeeds_with("../tests/support/scripts", &command, &[]).await;
+    } else {
+        shop.execute(&block("sql\n").replace("FROM outbox ", "FROM orders_outbox "))
+            .await;
+    }
+
+    assert!(
+        shop.list("--where headers.toa-tenant=acme")
+            .await
+            .is_empty()
+    );
+    assert_eq!(
+        shop.list("--where headers.toa-tenant=globex").await.len(),
+        2
+    );
 }
