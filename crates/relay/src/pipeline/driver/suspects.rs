@@ -2,8 +2,8 @@
 //!
 //! A message that fails in a request of its own, without using an attempt, becomes a *suspect*.
 //! Each time it fails although the destination has since accepted another, it gets a *strike*. An
-//! outage voids that evidence until the next delivery. A delivered suspect shows that the
-//! destination was at fault, and clears them all.
+//! outage voids that evidence until the next delivery, and so does a new suspect. A delivered
+//! suspect shows that the destination was at fault, and clears them all.
 
 use std::collections::HashMap;
 
@@ -21,6 +21,8 @@ pub(super) struct Suspects {
     last_delivery: u64,
     /// The latest request that was sent before the breaker opened.
     last_outage: u64,
+    /// The latest `since` of a new suspect. A rate-limited destination refuses any message then.
+    last_new_suspect: u64,
     /// Set once a message that had never failed has failed as a probe. The destination may then
     /// be rate limited, and fail again right after a delivery.
     is_outage_confirmed: bool,
@@ -52,8 +54,9 @@ impl Suspects {
 
     /// Records a failure of `message`. If it is the first, requests after `since` are evidence.
     pub(super) fn on_failure(&mut self, message: u64, since: u64, is_probe: bool) -> Cause {
-        if is_probe && !self.contains(message) {
-            self.is_outage_confirmed = true;
+        if !self.contains(message) {
+            self.is_outage_confirmed |= is_probe;
+            self.last_new_suspect = self.last_new_suspect.max(since);
         }
         if self.by_message.len() == MAX_SUSPECTS {
             self.by_message.clear();
@@ -66,6 +69,9 @@ impl Suspects {
         suspect.since = suspect.since.min(since);
         if self.last_delivery <= suspect.since.max(self.last_outage) {
             return Cause::Destination;
+        }
+        if self.last_delivery <= self.last_new_suspect {
+            return Cause::Unknown;
         }
 
         suspect.strikes = suspect.strikes.saturating_add(1);
