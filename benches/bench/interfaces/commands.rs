@@ -24,16 +24,16 @@ const READS: [&str; 7] = [
     "list --state dead",
     "list --state delivered",
     "list --key missing",
-    "replay --sink amqp --dry-run",
+    "replay --sink log --dry-run",
 ];
 
 /// Each changes about half of the dead letters.
 const ACTIONS: [(&str, &str); 2] = [
     (
         "replay",
-        "replay --sink amqp --state dead --event a --approval bench",
+        "replay --sink log --state dead --event a --approval bench",
     ),
-    ("discard", "discard --sink amqp --state dead --event b"),
+    ("discard", "discard --sink log --state dead --event b"),
 ];
 
 /// Milliseconds in each round, by case.
@@ -77,7 +77,7 @@ async fn measure(server: &Server, rows: usize, rounds: usize) -> Times {
         for page in PAGES {
             let (_child, port) = start_console(&shop.url, &tokens).await;
             let start = Instant::now();
-            get(port, page).await;
+            get(port, &page.replace("amqp", "log")).await;
             record(format!("page {page}"), start);
         }
     }
@@ -99,7 +99,7 @@ async fn measure(server: &Server, rows: usize, rounds: usize) -> Times {
 
 async fn seed(server: &Server, rows: usize) -> Fixture {
     let mut shop = server.fixture().await.init().await;
-    shop.config = "[[sink]]\nname = 'amqp'\nkind = 'stdout'\nfilter = 'false'".into();
+    shop.config = "[[sink]]\nname = 'log'\nkind = 'stdout'\nfilter = 'false'".into();
     let sidecar = shop.start();
     shop.write(1).await;
     shop.wait_published().await;
@@ -110,7 +110,7 @@ async fn seed(server: &Server, rows: usize) -> Fixture {
         let at = DateTime::from_millis(start + (number * BATCH_SIZE) as i64);
         let fields = match number % 3 {
             0 => Document::new(),
-            1 => state::dead_fields_at(["amqp/*"], at),
+            1 => state::dead_fields_at(["log/*"], at),
             _ => state::published_fields(at),
         };
         let names = ["a", "b"].into_iter().cycle();

@@ -202,7 +202,7 @@ async fn insert<P: Serialize + Sync>(
 /// The database numbers the rows of an ordered outbox, so that costs the client nothing.
 async fn on_postgres(url: &str, model: &Model, costs: &mut Costs) {
     let pool = &PgPool::connect(url).await.unwrap();
-    let component = Component::new("shop", "orders");
+    let component = Component::new("shop", "orders").outbox("outbox");
     let outbox = SqlOutbox::writer(pool, component, Settings::default())
         .await
         .unwrap();
