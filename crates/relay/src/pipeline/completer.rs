@@ -290,12 +290,15 @@ impl Completer {
         }
     }
 
-    /// Writes `batch`, which is a part of one of the [`rounds`] and so has each row only once. If
-    /// the server rejects the update, bisects the batch to write all other rows. Returns the rows
-    /// that cause the rejection, each with `true` if the update would make it too large.
+    /// Writes `batch`, which is a part of one of the [`rounds`] and so has each row only once.
+    /// Returns the rows whose update the server rejects, each with `true` if the update would make
+    /// it too large.
     ///
     /// Retries other errors indefinitely, and reports them in `self.operation` for the health
     /// report. The caller must clear that error.
+    ///
+    /// An update that fails is bisected. That finds a rejected row, and lets an overloaded server
+    /// make progress: the whole update might outlast its timeout or its snapshot every time.
     async fn complete(&self, batch: &[&Completion]) -> Vec<(RowRef, bool)> {
         let mut chunks = vec![batch];
         let mut refused = Vec::new();
@@ -303,26 +306,26 @@ impl Completer {
 
         while let Some(chunk) = chunks.pop() {
             match self.try_complete(chunk).await {
-                Ok(true) => {}
-                // The registry snapshot may have been stale, so repeat the update.
-                Ok(false) => chunks.push(chunk),
+                Ok(true) => continue,
+                // The registry snapshot may have been stale.
+                Ok(false) => {}
                 Err(error) if error.is_rejected_write() => {
                     if let [completion @ Completion { row, .. }] = chunk {
                         completion.reject();
                         self.rejections.report(row, &error);
                         refused.push((row.clone(), error.is_too_large()));
-                    } else {
-                        let (first, second) = chunk.split_at(chunk.len() / 2);
-                        // `chunks` is a stack, so this keeps the rows in order.
-                        chunks.extend([second, first]);
+                        continue;
                     }
                 }
                 Err(error) => {
                     self.operation.set_error(Some(&error));
-                    chunks.push(chunk);
                     tokio::time::sleep(backoff.next().unwrap_or_default()).await;
                 }
             }
+
+            // `chunks` is a stack, so this keeps the rows in order.
+            let (first, second) = chunk.split_at(chunk.len() / 2);
+            chunks.extend([second, first].into_iter().filter(|half| !half.is_empty()));
         }
 
         // Wake the pumps when the first of the failed deliveries is due for its retry.

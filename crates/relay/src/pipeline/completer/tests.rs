@@ -27,7 +27,7 @@ use crate::{
         },
         in_flight::{Claimant, Source},
     },
-    registry::Registry,
+    registry::{Registry, snapshot::REGISTRY_MAX_AGE},
 };
 
 async fn outbox_with(row: Document) -> (Collection<Document>, MongoStore) {
@@ -487,6 +487,48 @@ async fn error_that_no_row_causes_is_reported_and_retried() {
     complete(&completer).await;
     assert_published(&rows).await;
     assert!(completer.operation.is_failing() && !completer.rejections.invalid.is_failing());
+}
+
+/// An overloaded server ends a large update at its timeout, or finds its snapshot expired.
+#[tokio::test]
+#[ignore = "needs MongoDB"]
+async fn update_that_is_too_slow_for_the_server_is_written_in_parts() {
+    const MAX_ROWS: usize = 3;
+
+    for has_expired in [false, true] {
+        let ids: Vec<_> = (0..10).map(|number| format!("row-{number}")).collect();
+        let new_row = |id: &String| with(row(doc! {}), doc! { "_id": id });
+        let (rows, store) = outbox_with(new_row(&ids[0])).await;
+        rows.insert_many(ids[1..].iter().map(new_row))
+            .await
+            .unwrap();
+
+        let overload = move |mut update: RowUpdate| {
+            let selected = update.filter.get_document("_id").unwrap();
+            let is_large = selected.get_array("$in").unwrap().len() > MAX_ROWS;
+            let respond = async move {
+                if is_large && has_expired {
+                    tokio::time::sleep(REGISTRY_MAX_AGE).await;
+                } else if is_large {
+                    update.filter = doc! { "$unknown": 1 };
+                }
+                update
+            };
+            respond.boxed()
+        };
+        let (completer, _) = completer(|_| store.with_interceptor(Arc::new(overload))).await;
+
+        let delivered: Vec<_> = ids
+            .iter()
+            .map(|id| completion(id, &[(0, DeliveryUpdate::Delivered)]))
+            .collect();
+        let batch: Vec<_> = delivered.iter().collect();
+        let write = tokio::time::timeout(TIMEOUT, completer.complete(&batch));
+        assert_eq!(write.await.expect("the rows should be written"), []);
+
+        let published = rows.count_documents(doc! { "published": true });
+        assert_eq!(published.await.unwrap(), 10);
+    }
 }
 
 #[tokio::test]
