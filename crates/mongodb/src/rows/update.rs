@@ -57,6 +57,10 @@ const MAX_CHANGES_BYTES: usize = 8 << 20;
 /// Holds the index of a row's [`UpdateGroup`] during an update. It is never stored.
 const GROUP_FIELD: &str = "_toaOutboxGroup";
 
+/// Holds the routes that end in a row during an update, so that the command lists them only once.
+/// A named event ends all the patterns that do not select it. It is never stored.
+const ENDED_FIELD: &str = "_toaOutboxEnded";
+
 /// A [`Transition`] of some rows, as a MongoDB filter and update.
 #[derive(Clone)]
 pub struct RowUpdate {
@@ -548,9 +552,11 @@ fn complete(updates: &[(RouteId, DeliveryUpdate)]) -> Vec<Document> {
         }
     }
 
+    let mut first = Document::new();
     if !ended.is_empty() {
+        first.insert(ENDED_FIELD, route_keys(&ended));
         let is_delivered = matches_any(&delivered);
-        let has_ended = matches_any(&ended);
+        let has_ended = doc! { "$in": [entry_key(), format!("${ENDED_FIELD}")] };
         notes.push(note_skipped(&is_delivered));
 
         let successes = history::note_delivered(&is_delivered, &has_ended, &waiting::is_waiting());
@@ -559,11 +565,13 @@ fn complete(updates: &[(RouteId, DeliveryUpdate)]) -> Vec<Document> {
             "deliveries": without("$deliveries", &has_ended),
             "dead": without("$dead", &has_ended),
             "skipped": without("$skipped", &has_ended),
+            ENDED_FIELD: "$$REMOVE",
         });
         changes.push(change);
     }
 
-    changes.insert(0, add_notes(notes));
+    first.extend(add_notes(notes));
+    changes.insert(0, first);
     changes
 }
 
@@ -1028,8 +1036,15 @@ fn matches_attempt(route: &RouteId, attempt: Attempt) -> Document {
 }
 
 fn matches_any(routes: &[RouteId]) -> Document {
-    let keys: Vec<_> = routes.iter().map(route_key).collect();
-    doc! { "$in": [entry_key(), keys] }
+    doc! { "$in": [entry_key(), route_keys(routes)] }
+}
+
+fn route_keys(routes: &[RouteId]) -> Document {
+    let keys: Vec<_> = routes
+        .iter()
+        .map(|route| vec![&*route.sink, &*route.matcher])
+        .collect();
+    doc! { "$literal": keys }
 }
 
 fn entry_keys(list: impl Into<Bson>) -> Document {
