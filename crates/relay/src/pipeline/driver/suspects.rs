@@ -102,3 +102,54 @@ impl Suspects {
         self.last_outage = last_request;
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SUSPECT: u64 = 0;
+
+    /// Numbers the requests, which end before the next one starts.
+    #[derive(Default)]
+    struct Destination {
+        suspects: Suspects,
+        requests: u64,
+    }
+
+    impl Destination {
+        fn refuse(&mut self, message: u64) -> Cause {
+            self.requests += 1;
+            self.suspects.on_failure(message, self.requests, false)
+        }
+
+        fn accept(&mut self, message: u64) {
+            self.requests += 1;
+            self.suspects.on_delivery(message, self.requests);
+        }
+    }
+
+    #[test]
+    fn message_is_not_blamed_while_a_rate_limit_refuses_new_ones() {
+        let mut destination = Destination::default();
+        destination.refuse(SUSPECT);
+
+        for round in 1..10 {
+            destination.accept(100 + round);
+            destination.refuse(round);
+            assert_eq!(destination.refuse(SUSPECT), Cause::Unknown);
+        }
+    }
+
+    #[test]
+    fn poison_message_is_blamed_although_others_keep_arriving() {
+        let mut destination = Destination::default();
+        destination.refuse(SUSPECT);
+
+        let causes = [1, 2, 3].map(|round| {
+            destination.refuse(round);
+            destination.accept(100 + round);
+            destination.refuse(SUSPECT)
+        });
+        assert_eq!(causes, [Cause::Unknown, Cause::Message, Cause::Message]);
+    }
+}
