@@ -206,7 +206,7 @@ async fn table_of_the_application_may_have_numbers_and_arrays() {
     assert_eq!(shop.received("7").len(), 1);
 }
 
-#[store_test(mongodb, postgres, sqlite)]
+#[store_test(mongodb, sql, every_store)]
 async fn documented_erasure_leaves_nothing_of_a_customer() {
     let shop = shop("").await;
     let _sidecar = shop.start().ready().await;
@@ -234,8 +234,13 @@ async fn documented_erasure_leaves_nothing_of_a_customer() {
         let command = ["node", "mongosh.js", &shop.url, script.to_str().unwrap()];
         assert_succeeds_with("../tests/support/scripts", &command, &[]).await;
     } else {
-        shop.execute(&block("sql\n").replace("FROM outbox ", "FROM orders_outbox "))
-            .await;
+        let mut script = block("sql\n").replace("FROM outbox ", "FROM orders_outbox ");
+        if shop.url.starts_with("mysql") {
+            let header = r#"json_value(headers, '$."toa-tenant"')"#;
+            assert!(section.contains(header));
+            script = script.replace("headers ->> 'toa-tenant'", header);
+        }
+        shop.execute(&script).await;
     }
 
     assert!(
