@@ -122,7 +122,7 @@ impl ColumnType {
             Self::Text | Self::Unmatched(_) => return None,
             Self::Binary => {
                 // The trigger stores bytes in hexadecimal, and 16 of them as a UUID with hyphens.
-                let bytes = const_hex::decode(text.replace('-', "")).ok()?;
+                let bytes = hex::decode(text.replace('-', "")).ok()?;
                 let subtype = BinarySubtype::Generic;
                 return Some(Binary { subtype, bytes }.into());
             }

@@ -74,7 +74,7 @@ impl Dialect {
 
     /// Returns a literal for text that is not UTF-8.
     pub(super) fn invalid_text(self, bytes: &[u8]) -> String {
-        let hex = const_hex::encode(bytes);
+        let hex = hex::encode(bytes);
         match self {
             Self::Postgres => format!("convert_from(decode('{hex}', 'hex'), 'SQL_ASCII')"),
             Self::MySql => format!("x'{hex}'"),

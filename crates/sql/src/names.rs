@@ -94,6 +94,6 @@ pub(super) fn record_name(id: &Document) -> String {
     if name.len() <= MAX_RECORD_NAME_LEN {
         name
     } else {
-        const_hex::encode(canonical::digest(name.as_bytes()))
+        hex::encode(canonical::digest(name.as_bytes()))
     }
 }

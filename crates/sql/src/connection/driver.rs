@@ -90,11 +90,11 @@ impl Params {
     pub(crate) fn inline(&self, sql: &str, dialect: Dialect) -> String {
         self.substitute(sql, |value| match (value, dialect) {
             (Param::Text(text), Dialect::MySql) => {
-                format!("_utf8mb4 x'{}'", const_hex::encode(text))
+                format!("_utf8mb4 x'{}'", hex::encode(text))
             }
             (Param::Text(text), _) => postgres_literal(text),
-            (Param::Bytes(bytes), Dialect::MySql) => format!("x'{}'", const_hex::encode(bytes)),
-            (Param::Bytes(bytes), _) => format!("decode('{}', 'hex')", const_hex::encode(bytes)),
+            (Param::Bytes(bytes), Dialect::MySql) => format!("x'{}'", hex::encode(bytes)),
+            (Param::Bytes(bytes), _) => format!("decode('{}', 'hex')", hex::encode(bytes)),
         })
     }
 

@@ -164,7 +164,7 @@ impl Record {
     ) -> Result<Option<Vec<u8>>> {
         let bytes = match self.values.get_mut(column) {
             Some(Value::Null) => return Ok(None),
-            Some(Value::Text(text)) if dialect == Dialect::Postgres => const_hex::decode(text).ok(),
+            Some(Value::Text(text)) if dialect == Dialect::Postgres => hex::decode(text).ok(),
             Some(Value::Text(text)) => Some(mem::take(text).into_bytes()),
             Some(Value::Bytes(bytes)) => Some(mem::take(bytes)),
             Some(Value::Integer(_)) | None => None,

@@ -130,7 +130,7 @@ pub(crate) fn digest(
 ) -> String {
     let texts = [name, key.unwrap_or_default(), headers.unwrap_or_default()];
     let parts = [&texts.map(str::as_bytes), content].concat();
-    const_hex::encode(canonical::digest(&parts.join(&b'\n')))
+    hex::encode(canonical::digest(&parts.join(&b'\n')))
 }
 
 pub(crate) fn stored_id(record: &Record) -> Option<StoredId> {

@@ -204,7 +204,7 @@ impl Writer {
 
         let table = &self.table;
         let index = &self.event_index;
-        let id = const_hex::encode(id);
+        let id = hex::encode(id);
         let close = "HANDLER toa_outbox CLOSE";
         let sql = format!(
             "HANDLER {table} OPEN AS toa_outbox; \

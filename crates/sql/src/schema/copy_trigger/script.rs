@@ -273,5 +273,5 @@ impl Script<'_> {
 }
 
 fn short_digest(text: &str) -> String {
-    const_hex::encode(&canonical::digest(text.as_bytes())[..8])
+    hex::encode(&canonical::digest(text.as_bytes())[..8])
 }

@@ -356,7 +356,7 @@ impl Values<'_> {
         match self.dialect {
             Dialect::Postgres => format!("{text} COLLATE \"C\" !~ ('[^' || chr(1) || '- ]')"),
             Dialect::MySql => {
-                let pattern = const_hex::encode(r"[^\x00-\x20]");
+                let pattern = hex::encode(r"[^\x00-\x20]");
                 format!("{text} NOT REGEXP CONVERT(x'{pattern}' USING utf8mb4)")
             }
             Dialect::Sqlite => format!("ltrim({text}, char({})) = ''", list(1..=b' ')),
