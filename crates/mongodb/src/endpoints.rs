@@ -1,7 +1,7 @@
 //! Reads a collection of endpoints, and inserts the rows that the relay derives.
 
 use async_trait::async_trait;
-use bson::{Bson, RawBsonRef, RawDocument, RawDocumentBuf, doc};
+use bson::{Bson, Document, RawBsonRef, RawDocument, RawDocumentBuf, doc};
 use mongodb::{IndexModel, error::ErrorKind, options::ReadConcern};
 use toa_outbox_core::{
     error::{Result, mongo::codes::DUPLICATE_KEY},
@@ -36,17 +36,16 @@ impl EndpointStore for MongoDatabase {
         table: &str,
         query: EndpointQuery<'_>,
     ) -> Result<Vec<EndpointRecord>> {
-        let (field, texts) = match query {
-            EndpointQuery::Ids(ids) => ("_id", ids),
-            EndpointQuery::Tenants(tenants) => ("tenant", tenants),
+        let filter = match query {
+            EndpointQuery::All => doc! {},
+            EndpointQuery::Ids(ids) => doc! { "_id": is_one_of(ids) },
+            EndpointQuery::Tenants(tenants) => doc! { "tenant": is_one_of(tenants) },
         };
-        // An application may store an id or a tenant as an ObjectId, a UUID or a number.
-        let values: Vec<_> = texts.iter().flat_map(|it| value_candidates(it)).collect();
 
         // A majority read could miss a record that was committed before the events at hand.
         let endpoints = majority_collection(&self.database(), table).clone_with_type();
         let query = endpoints
-            .find(doc! { field: { "$in": values } })
+            .find(filter)
             .projection(doc! {
                 "tenant": 1, "url": 1, "secrets": 1, "events": 1, "enabled": 1, "revision": 1,
             })
@@ -97,6 +96,12 @@ impl EndpointStore for MongoDatabase {
         };
         timed(&collection, operation, request).await
     }
+}
+
+/// An application may store an id or a tenant as an ObjectId, a UUID or a number.
+fn is_one_of(texts: &[&str]) -> Document {
+    let values: Vec<_> = texts.iter().flat_map(|it| value_candidates(it)).collect();
+    doc! { "$in": values }
 }
 
 /// The server waits for the write concern after a duplicate too, so the earlier row is durable.

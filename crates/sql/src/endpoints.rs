@@ -37,20 +37,23 @@ impl EndpointStore for SqlHandle {
         table: &str,
         query: EndpointQuery<'_>,
     ) -> Result<Vec<EndpointRecord>> {
-        let (column, values) = match query {
-            EndpointQuery::Ids(ids) => ("id", ids),
-            EndpointQuery::Tenants(tenants) => ("tenant", tenants),
+        let mut params = Params::default();
+        // The application's column may be a number or a UUID, which a value need not be.
+        let mut is_one_of = |column, values: &[&str]| {
+            let text = self.dialect.cast(column, "text");
+            format!("{text} IN ({})", params.bind_all(values))
+        };
+        let condition = match query {
+            EndpointQuery::All => "1 = 1".to_owned(),
+            EndpointQuery::Ids(ids) => is_one_of("id", ids),
+            EndpointQuery::Tenants(tenants) => is_one_of("tenant", tenants),
         };
 
-        let mut params = Params::default();
         let sql = format!(
-            "SELECT id, tenant, url, secrets, events, {}, revision FROM {} WHERE {} IN ({})",
+            "SELECT id, tenant, url, secrets, events, {}, revision FROM {} WHERE {condition}",
             self.dialect
                 .cast("CASE WHEN enabled THEN 1 ELSE 0 END", "bigint"),
             self.dialect.quote(table),
-            // The application's column may be a number or a UUID, which a value need not be.
-            self.dialect.cast(column, "text"),
-            params.bind_all(values),
         );
         let records = self
             .query("reading endpoints", table, &sql, &params)

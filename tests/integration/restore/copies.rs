@@ -8,7 +8,7 @@ use std::{
 
 use bson::{DateTime, doc};
 use test_support::{
-    Fixture, OUTBOX, TIMEOUT, event, eventually,
+    Endpoint, Fixture, OUTBOX, TIMEOUT, event, eventually,
     features::restore::{apply_ddl, empty_fixture, initialized, manifest, new_fixture, wait_names},
     now_millis,
     sql::{Pooler, SqlServer},
@@ -102,6 +102,33 @@ async fn copy_sends_only_its_own_rows_under_its_own_name() {
         // The original has delivered one row.
         assert_eq!(fixture.distinct(sink), 1 + own.len(), "{sink}");
     }
+}
+
+#[store_test(mongodb, sql, every_store)]
+async fn copy_is_refused_while_it_would_call_the_original_customers() {
+    let mut fixture = Fixture::empty().await.with_endpoints("").init().await;
+    let inherited = fixture.endpoint("a", "acme");
+    let own = fixture.endpoint("b", "acme");
+    fixture.save_endpoint(&inherited).await;
+    fixture.emit_for("acme", "placed", 1).await;
+    let accept = copy(&mut fixture).await;
+
+    let refused = fixture.try_run(&accept).await.assert_code(1);
+    let problem = "webhook_endpoints has 1 enabled endpoint";
+    assert!(refused.stderr.contains(problem), "{refused:#?}");
+    assert_eq!(fixture.rows().await.len(), 1);
+
+    let disabled = Endpoint {
+        is_enabled: false,
+        ..inherited
+    };
+    fixture.save_endpoint(&disabled).await;
+    fixture.run(&accept).await.line("deleted 1 inherited row");
+
+    fixture.save_endpoint(&own).await;
+    let accept = copy(&mut fixture).await;
+    fixture.try_run(&accept).await.assert_code(1);
+    fixture.run(&format!("{accept} --keep-endpoints")).await;
 }
 
 #[store_test(mongodb, sql, every_store)]

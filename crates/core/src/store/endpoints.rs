@@ -11,6 +11,7 @@ use crate::{
 
 #[derive(Clone, Copy)]
 pub enum EndpointQuery<'a> {
+    All,
     Ids(&'a [&'a str]),
     Tenants(&'a [&'a str]),
 }

@@ -11,7 +11,10 @@ use std::collections::BTreeSet;
 
 use toa_outbox_core::{
     error::{Error, Result},
-    store::{KnownSchema, SampledContents, StoreOptions, StoreRef, StoredId, inherited::CopyTime},
+    store::{
+        KnownSchema, SampledContents, StoreOptions, StoreRef, StoredId, endpoints::EndpointQuery,
+        inherited::CopyTime,
+    },
 };
 
 use super::{
@@ -235,6 +238,20 @@ impl Registry {
             return Ok(Vec::new());
         }
         outbox.store.find_undated(copied).await
+    }
+
+    /// Counts the endpoints in `table` that this database's events can reach. Those of a tenant
+    /// reach only the records with its name, so a copy under a new name has none.
+    pub async fn count_enabled_endpoints(&self, table: &str) -> Result<u64> {
+        let tenant = self.database.tenancy().map(|it| it.tenant.as_str());
+        let query = if tenant.is_some() {
+            EndpointQuery::Tenants(tenant.as_slice())
+        } else {
+            EndpointQuery::All
+        };
+
+        let records = self.database.find_endpoints(table, query).await?;
+        Ok(records.iter().filter(|it| it.is_enabled).count() as u64)
     }
 
     /// Returns `true` if the table of `outbox` holds the rows of an outbox.

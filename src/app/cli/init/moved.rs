@@ -3,7 +3,7 @@
 use clap::Args;
 use serde_json::json;
 use toa_outbox_core::{
-    model::row::Date,
+    model::{row::Date, sink::endpoint::endpoints_of},
     store::{DatabaseRef, inherited::CopyTime, tenants::Tenancy},
     telemetry::command::CliCommand,
     util::text::counted,
@@ -54,6 +54,9 @@ pub(super) struct Moved {
     /// With --copied-at, deliver the scheduled rows that do not show when they were written
     #[arg(long, requires = "copied_at")]
     keep_undated: bool,
+    /// With --copied-at, send the copy's events to the webhook endpoints that it has now
+    #[arg(long, requires = "copied_at")]
+    keep_endpoints: bool,
 }
 
 impl Moved {
@@ -158,9 +161,12 @@ impl Moved {
         copied: CopyTime,
         mut output: Output,
     ) -> CliResult {
-        if !self.keep_undated {
-            for outbox in outboxes {
+        for outbox in outboxes {
+            if !self.keep_undated {
                 check_dated(registry, outbox, copied).await?;
+            }
+            if !self.keep_endpoints {
+                check_no_endpoints(registry, outbox).await?;
             }
         }
 
@@ -209,6 +215,23 @@ async fn check_dated(registry: &Registry, outbox: &MovedOutbox, copied: CopyTime
          with --keep-undated",
         outbox.store.outbox(),
         ids.join(", ")
+    )))
+}
+
+/// Fails if the copy's events would go to the original's customers, signed with their secrets.
+async fn check_no_endpoints(registry: &Registry, outbox: &MovedOutbox) -> CliResult {
+    let Some(table) = endpoints_of(outbox.store.outbox()) else {
+        return Ok(());
+    };
+    let count = registry.count_enabled_endpoints(table).await?;
+    if count == 0 {
+        return Ok(());
+    }
+
+    let endpoints = counted(count, "enabled endpoint", "enabled endpoints");
+    Err(CliError::Failed(format!(
+        "{table} has {endpoints}, so this copy would call the original's customers; delete or \
+         disable the inherited records, and add --keep-endpoints if others remain"
     )))
 }
 
