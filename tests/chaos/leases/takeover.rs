@@ -110,8 +110,10 @@ async fn identical_instances_own_different_lanes() {
 
 #[store_test(mongodb, rotating, serial, workers = 2)]
 async fn group_scales_past_lane_count() {
-    let mut service = Service::new().await.slow_heartbeat();
-    // Use the default poll interval, to limit the load from 130 instances on one machine.
+    let mut service = Service::new().await;
+    // Each heartbeat reads all members. With shorter intervals, 130 unoptimized instances saturate
+    // two cores, and keep missing their leases.
+    service.heartbeat = Duration::from_secs(5);
     service.interval = Duration::from_secs(5);
     let consumer = service.consume().await;
     let mut cluster = service.spawn(2);
