@@ -8,14 +8,11 @@ use test_support::{
     store_test,
 };
 
-async fn fixture(reply: Reply) -> Fixture {
+async fn with_slow_receiver() -> Fixture {
     let fixture = webhook_fixture(&["hook"]).await;
+    let reply = Reply::Delayed(Duration::from_millis(100), Box::new(Reply::status(204)));
     fixture.hook.respond_with(move |_| reply.clone());
     fixture
-}
-
-fn slow_reply() -> Reply {
-    Reply::Delayed(Duration::from_millis(100), Box::new(Reply::status(204)))
 }
 
 /// Returns a document of about `bytes`, made of small fields, which take the most memory to decode.
@@ -50,7 +47,8 @@ async fn write(fixture: &Fixture, count: usize, event: &Document) {
 
 /// Waits until the sidecar has sent a request and then become idle.
 async fn wait_stalled(fixture: &Fixture, sidecar: &Sidecar) {
-    eventually(TIMEOUT, "the sidecar stalls", async || {
+    // Rendering a window of large rows takes many seconds of CPU without optimizations.
+    eventually(TIMEOUT * 3, "the sidecar stalls", async || {
         let before = sidecar.processor_time();
         let has_sent = fixture.hook.connections() > 0;
         tokio::time::sleep(Duration::from_secs(2)).await;
@@ -68,7 +66,7 @@ fn assert_peak_below(sidecar: &Sidecar, limit_mib: u64) {
 
 #[store_test(mongodb, sqlite, workers = 2)]
 async fn slow_receiver_with_20_kb_rows() {
-    let fixture = fixture(slow_reply()).await;
+    let fixture = with_slow_receiver().await;
     write(&fixture, 1200, &doc! { "state": small_fields(20_000) }).await;
     let sidecar = fixture.start();
     fixture.wait_published().await;
@@ -77,7 +75,9 @@ async fn slow_receiver_with_20_kb_rows() {
 
 #[store_test(mongodb, workers = 2)]
 async fn stalled_receiver_with_4_mb_rows() {
-    let fixture = fixture(Reply::Hang).await;
+    // After a timeout the sidecar would render the rows again, and a busy machine is never done.
+    let fixture = Fixture::new().await.with_sink("hook", "timeout = '10m'");
+    fixture.hook.respond_with(|_| Reply::Hang);
     let event = doc! { "state": small_fields(4_000_000) };
     // The pump reads the first rows and the change stream the others. Together they exceed 256 MiB.
     write(&fixture, 50, &event).await;
@@ -90,7 +90,7 @@ async fn stalled_receiver_with_4_mb_rows() {
 
 #[store_test(mongodb, sql, workers = 2)]
 async fn outboxes_take_turns_to_read_large_batches() {
-    let fixture = fixture(slow_reply()).await;
+    let fixture = with_slow_receiver().await;
     let outboxes = ["a_outbox", "b_outbox", "c_outbox"].map(|name| fixture.sibling(name));
     let event = doc! { "state": {}, "input": "x".repeat(500_000) };
     for outbox in &outboxes {

@@ -80,24 +80,37 @@ async fn calls(fixture: &Fixture, condition: &str) -> i64 {
     fixture.sql().count(&sql).await
 }
 
-/// Collects statistics until the gauges have run, after the same time for the relay to settle.
-async fn observe_idle(fixture: &Fixture) {
-    for _ in 0..2 {
-        fixture.execute(RESET).await;
-        eventually(TIMEOUT, "the gauges are refreshed twice", async || {
-            calls(fixture, "query LIKE 'SELECT unroutable%'").await > SINKS.len() as i64
-        })
-        .await;
-    }
+/// Collects new statistics until the gauges have run.
+async fn observe(fixture: &Fixture) {
+    fixture.execute(RESET).await;
+    eventually(TIMEOUT, "the gauges are refreshed twice", async || {
+        calls(fixture, "query LIKE 'SELECT unroutable%'").await > SINKS.len() as i64
+    })
+    .await;
 }
 
-async fn assert_cheap(fixture: &Fixture) {
+/// Like [`observe`], once the relay has recorded its deliveries and found the outbox quiet.
+async fn observe_idle(fixture: &Fixture) {
+    eventually(TIMEOUT, "the relay has settled", async || {
+        observe(fixture).await;
+        let costly = costly_queries(fixture).await;
+        costly.is_empty().then_some(()).ok_or(costly.join("\n"))
+    })
+    .await;
+    observe(fixture).await;
+}
+
+async fn costly_queries(fixture: &Fixture) -> Vec<String> {
     let sql = format!(
         "SELECT {BUFFERS} / calls || ' buffers: ' || query FROM {QUERIES} \
          AND NOT ({IS_SURVEY} AND NOT {IS_MARKED} OR {IS_ORDERED}) AND {BUFFERS} > calls * {MAX_BUFFERS}"
     );
     let query = sqlx::query_scalar(AssertSqlSafe(sql));
-    let costly: Vec<String> = query.fetch_all(&fixture.sql().pool).await.unwrap();
+    query.fetch_all(&fixture.sql().pool).await.unwrap()
+}
+
+async fn assert_cheap(fixture: &Fixture) {
+    let costly = costly_queries(fixture).await;
     assert!(costly.is_empty(), "{costly:#?}");
 }
 

@@ -153,14 +153,14 @@ async fn broken_change_stream_ends_rest() {
 #[store_test(mongodb, sql, main_stores)]
 async fn sweep_finds_what_nothing_announced() {
     let mut fixture = Fixture::empty().await.with("RETENTION", "1h");
-    // A sweep every 6 s.
-    let [edited, scheduled, expiring, ..] = &create(&mut fixture, "100ms").await;
+    // A sweep every 18 s. An outbox is idle only if the database answers within the interval.
+    let [edited, scheduled, expiring, ..] = &create(&mut fixture, "300ms").await;
     let sidecar = fixture.start();
     for outbox in [edited, scheduled, expiring] {
         wait_idle(&sidecar, outbox).await;
     }
 
-    schedule(scheduled, "scheduled", now_millis() + 8000).await;
+    schedule(scheduled, "scheduled", now_millis() + 20_000).await;
     wait_logged_idle(&sidecar, scheduled).await;
     edited.replay(&edited.outbox, "hook/*").await;
     let long_ago = state::published_fields(DateTime::from_millis(1000));
