@@ -88,6 +88,20 @@ async fn schema_is_created_concurrently_and_discovered() {
         .unwrap();
 }
 
+/// A tenant may be dropped between the discovery of its outbox and this step.
+#[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
+async fn discovery_does_not_create_a_missing_outbox() {
+    let fixture = Fixture::empty().await;
+    let auto_migrate = true;
+    let result = fixture
+        .store
+        .ensure_schema(auto_migrate, RelayRole::Discovering)
+        .await;
+
+    assert!(result.is_err());
+    assert!(fixture.database.outbox_names().await.unwrap().is_empty());
+}
+
 #[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
 async fn similar_ids_and_keys_stay_distinct() {
     let fixture = Fixture::new().await;

@@ -81,8 +81,8 @@ impl Schema for MongoStore {
         Self::check_sharding(self, ordered_sink).await
     }
 
-    async fn ensure_schema(&self, auto_migrate: bool, _: RelayRole) -> Result<()> {
-        Self::ensure_schema(self, auto_migrate).await
+    async fn ensure_schema(&self, auto_migrate: bool, role: RelayRole) -> Result<()> {
+        self.install(auto_migrate, role).await
     }
 
     async fn hazards(&self) -> Result<Vec<Hazard>> {

@@ -14,7 +14,7 @@ use toa_outbox_core::{
     routing::{component::Component, message::Message, routes::Routes},
     settings::Settings,
     sink::BatchError,
-    store::{DatabaseRef, Schema, StoreOptions},
+    store::{DatabaseRef, RelayRole, Schema, StoreOptions},
 };
 use toa_outbox_mongodb::{MongoDatabase, MongoStore, error::standalone_error};
 use toa_outbox_relay::{
@@ -299,7 +299,9 @@ impl Builder<Database> {
         if self.settings.auto_migrate {
             // Create the collection and its indexes. `declare` then stores the outbox's name and
             // retention in the registry, for the relays to read.
-            store.ensure_schema(self.settings.auto_migrate).await?;
+            store
+                .ensure_schema(self.settings.auto_migrate, RelayRole::Embedded)
+                .await?;
             match self.declare(database, &store, &snapshot).await {
                 // A writer needs only `insert` on an outbox that an administrator has created.
                 Err(error) if error.is_unauthorized() => {

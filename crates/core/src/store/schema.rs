@@ -33,8 +33,8 @@ pub trait Schema: Send + Sync {
     }
 
     /// Prepares the outbox at startup. With `auto_migrate`, creates it and any missing indexes,
-    /// except that discovery runs no DDL on SQL. Safe to run concurrently. Missing privileges are
-    /// logged as a warning rather than returned.
+    /// except that discovery creates no outbox, and runs no DDL on SQL. Safe to run concurrently.
+    /// Missing privileges are logged as a warning rather than returned.
     ///
     /// Without `auto_migrate`, this only checks the outbox, and changes nothing.
     async fn ensure_schema(&self, auto_migrate: bool, role: RelayRole) -> Result<()>;

@@ -5,7 +5,7 @@ use mongodb::{
     error::Error as DriverError,
     options::{CommitQuorum, CreateIndexOptions},
 };
-use toa_outbox_core::{error::Result, telemetry::command::CliCommand};
+use toa_outbox_core::{error::Result, store::RelayRole, telemetry::command::CliCommand};
 
 use super::{catalog, drift, drift::SchemaDrift};
 use crate::{collection::MongoStore, connection::server::Hello};
@@ -29,17 +29,25 @@ impl MongoStore {
             result => result?,
         }
 
-        self.create_missing_indexes()
+        let create = async { self.create_missing_indexes(&self.indexes().await?).await };
+        create
             .await
             .map_err(|error| self.error("initializing the outbox collection", error))
     }
 
-    pub async fn ensure_schema(&self, may_migrate: bool) -> Result<()> {
+    pub(super) async fn install(&self, may_migrate: bool, role: RelayRole) -> Result<()> {
         if !may_migrate {
             return self.check_index_conflicts().await;
         }
 
-        let result = self.create_missing_indexes().await;
+        let result = match self.indexes().await {
+            // Creating an index would bring back a collection that was dropped after its discovery.
+            Ok(indexes) if indexes.is_empty() && role == RelayRole::Discovering => {
+                return Err(self.unsupported(format!("{} no longer exists", self.collection)));
+            }
+            Ok(indexes) => self.create_missing_indexes(&indexes).await,
+            Err(error) => Err(error),
+        };
         if result.is_err() {
             self.check_index_conflicts().await?;
         }
@@ -78,14 +86,13 @@ impl MongoStore {
         }
     }
 
-    /// Takes a single request if the indexes are up to date.
-    async fn create_missing_indexes(&self) -> Result<(), DriverError> {
-        let indexes = self.indexes().await?;
-        for drift in drift::ttl_drift(&indexes, None) {
+    /// Sends no request if the present `indexes` are up to date.
+    async fn create_missing_indexes(&self, indexes: &[IndexModel]) -> Result<(), DriverError> {
+        for drift in drift::ttl_drift(indexes, None) {
             let remedy = drift.remedy(&self.collection);
             tracing::warn!(collection = self.namespace(), "{drift}; {remedy}");
         }
-        self.create_indexes(drift::missing_indexes(&indexes).collect())
+        self.create_indexes(drift::missing_indexes(indexes).collect())
             .await
     }
 
