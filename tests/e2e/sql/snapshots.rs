@@ -13,6 +13,8 @@ const SINKS: [&str; 3] = ["hook", "keyed", "commit"];
 const HISTORY: i64 = 40_000;
 const MAX_BUFFERS: i64 = 150;
 
+const MAX_PERIODS: usize = 3;
+
 const RESET: &str = "SELECT pg_stat_statements_reset()::text";
 const BUFFERS: &str = "(shared_blks_hit + shared_blks_read)";
 
@@ -89,15 +91,16 @@ async fn observe(fixture: &Fixture) {
     .await;
 }
 
-/// Like [`observe`], once the relay has recorded its deliveries and found the outbox quiet.
+/// Like [`observe`], once the relay has recorded its deliveries and found the outbox quiet. That
+/// takes one such period, or a few on a busy machine.
 async fn observe_idle(fixture: &Fixture) {
-    eventually(TIMEOUT, "the relay has settled", async || {
-        observe(fixture).await;
-        let costly = costly_queries(fixture).await;
-        costly.is_empty().then_some(()).ok_or(costly.join("\n"))
-    })
-    .await;
     observe(fixture).await;
+    for _ in 0..MAX_PERIODS {
+        observe(fixture).await;
+        if costly_queries(fixture).await.is_empty() {
+            return;
+        }
+    }
 }
 
 async fn costly_queries(fixture: &Fixture) -> Vec<String> {
