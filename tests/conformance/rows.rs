@@ -92,13 +92,14 @@ async fn schema_is_created_concurrently_and_discovered() {
 #[store_test(mongodb, sql, pgbouncer, quick, core, every_store)]
 async fn discovery_does_not_create_a_missing_outbox() {
     let fixture = Fixture::empty().await;
-    let auto_migrate = true;
-    let result = fixture
-        .store
-        .ensure_schema(auto_migrate, RelayRole::Discovering)
-        .await;
+    for auto_migrate in [true, false] {
+        let result = fixture
+            .store
+            .ensure_schema(auto_migrate, RelayRole::Discovering)
+            .await;
+        assert!(result.is_err(), "with auto_migrate = {auto_migrate}");
+    }
 
-    assert!(result.is_err());
     assert!(fixture.database.outbox_names().await.unwrap().is_empty());
 }
 

@@ -36,15 +36,19 @@ impl MongoStore {
     }
 
     pub(super) async fn install(&self, may_migrate: bool, role: RelayRole) -> Result<()> {
+        let indexes = self.indexes().await;
+        // An index or a manifest would bring back a database that was dropped after its discovery.
+        if role == RelayRole::Discovering && indexes.as_ref().is_ok_and(Vec::is_empty) {
+            return Err(self.unsupported(format!(
+                "{} no longer exists; if it was dropped by mistake, restore it from a backup",
+                self.collection
+            )));
+        }
         if !may_migrate {
             return self.check_index_conflicts().await;
         }
 
-        let result = match self.indexes().await {
-            // Creating an index would bring back a collection that was dropped after its discovery.
-            Ok(indexes) if indexes.is_empty() && role == RelayRole::Discovering => {
-                return Err(self.unsupported(format!("{} no longer exists", self.collection)));
-            }
+        let result = match indexes {
             Ok(indexes) => self.create_missing_indexes(&indexes).await,
             Err(error) => Err(error),
         };
