@@ -111,44 +111,44 @@ mod tests {
 
     /// Numbers the requests, which end before the next one starts.
     #[derive(Default)]
-    struct Destination {
+    struct Requests {
         suspects: Suspects,
-        requests: u64,
+        sent: u64,
     }
 
-    impl Destination {
+    impl Requests {
         fn refuse(&mut self, message: u64) -> Cause {
-            self.requests += 1;
-            self.suspects.on_failure(message, self.requests, false)
+            self.sent += 1;
+            self.suspects.on_failure(message, self.sent, false)
         }
 
         fn accept(&mut self, message: u64) {
-            self.requests += 1;
-            self.suspects.on_delivery(message, self.requests);
+            self.sent += 1;
+            self.suspects.on_delivery(message, self.sent);
         }
     }
 
     #[test]
     fn message_is_not_blamed_while_a_rate_limit_refuses_new_ones() {
-        let mut destination = Destination::default();
-        destination.refuse(SUSPECT);
+        let mut requests = Requests::default();
+        requests.refuse(SUSPECT);
 
         for round in 1..10 {
-            destination.accept(100 + round);
-            destination.refuse(round);
-            assert_eq!(destination.refuse(SUSPECT), Cause::Unknown);
+            requests.accept(100 + round);
+            requests.refuse(round);
+            assert_eq!(requests.refuse(SUSPECT), Cause::Unknown);
         }
     }
 
     #[test]
     fn poison_message_is_blamed_although_others_keep_arriving() {
-        let mut destination = Destination::default();
-        destination.refuse(SUSPECT);
+        let mut requests = Requests::default();
+        requests.refuse(SUSPECT);
 
         let causes = [1, 2, 3].map(|round| {
-            destination.refuse(round);
-            destination.accept(100 + round);
-            destination.refuse(SUSPECT)
+            requests.refuse(round);
+            requests.accept(100 + round);
+            requests.refuse(SUSPECT)
         });
         assert_eq!(causes, [Cause::Unknown, Cause::Message, Cause::Message]);
     }
