@@ -28,6 +28,8 @@ struct State {
     generation: usize,
     blackholed: bool,
     hold_responses: bool,
+    /// A connection's responses are held once a request has contained this text.
+    hold_after: Option<&'static str>,
     delay: Duration,
 }
 
@@ -155,6 +157,11 @@ impl Proxy {
     /// Forwards requests but buffers responses, so a write takes effect without being acknowledged.
     pub fn hold_responses(&self) {
         self.update(|state| state.hold_responses = true);
+    }
+
+    /// Like [`hold_responses`](Self::hold_responses), from the request that contains `text` on.
+    pub fn hold_responses_after(&self, text: &'static str) {
+        self.update(|state| state.hold_after = Some(text));
     }
 
     /// Ends [`hold_responses`](Self::hold_responses) and forwards the buffered responses.

@@ -103,7 +103,8 @@ async fn retry_after_a_lost_acknowledgement_is_deduplicated() {
     let sidecar = fixture.start();
     fixture.insert(event("placed", 1)).await;
     fixture.wait_listed("--state delivered", 1).await;
-    proxy.hold_responses();
+    // The sink may first ask for the stream's limits, and needs that response.
+    proxy.hold_responses_after("HPUB shop.orders.placed");
     fixture.insert(event("placed", 2)).await;
     nats.wait_for(STREAM, 2).await;
     sidecar.kill();

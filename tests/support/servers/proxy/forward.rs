@@ -1,6 +1,12 @@
 //! Byte forwarding for one proxied connection.
 
-use std::{io, sync::Arc};
+use std::{
+    io,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+};
 
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -65,9 +71,12 @@ async fn copy_both(
     let (from_client, to_client) = client.split();
     let (from_server, to_server) = server.split();
 
+    let is_held = &AtomicBool::new(false);
+    let forward =
+        |reader, writer, direction| copy(reader, writer, direction, state.clone(), is_held);
     let result = tokio::try_join!(
-        copy(from_client, to_server, Direction::ToServer, state.clone()),
-        copy(from_server, to_client, Direction::ToClient, state.clone()),
+        forward(from_client, to_server, Direction::ToServer),
+        forward(from_server, to_client, Direction::ToClient),
     );
     // A blackhole also delays the close.
     wait_unblocked(&mut state).await?;
@@ -75,12 +84,13 @@ async fn copy_both(
 }
 
 /// Copies in one direction until EOF. Reads run ahead of writes, so latency does not reduce
-/// throughput.
+/// throughput. `is_held` is set once the connection has had the request of [`State::hold_after`].
 async fn copy(
     mut reader: ReadHalf<'_>,
     mut writer: WriteHalf<'_>,
     direction: Direction,
     mut state: watch::Receiver<State>,
+    is_held: &AtomicBool,
 ) -> io::Result<()> {
     let (sender, mut receiver) = mpsc::channel(MAX_CHUNKS);
     let state_rx = state.clone();
@@ -92,7 +102,15 @@ async fn copy(
                 return Ok(());
             }
 
-            let deadline = Instant::now() + state_rx.borrow().delay;
+            let State {
+                delay, hold_after, ..
+            } = *state_rx.borrow();
+            let has_text = |text| String::from_utf8_lossy(&chunk).contains(text);
+            if direction == Direction::ToServer && hold_after.is_some_and(has_text) {
+                is_held.store(true, Ordering::Relaxed);
+            }
+
+            let deadline = Instant::now() + delay;
             if sender.send((deadline, chunk)).await.is_err() {
                 return Ok(());
             }
@@ -102,6 +120,9 @@ async fn copy(
     let write = async move {
         while let Some((deadline, chunk)) = receiver.recv().await {
             sleep_until(deadline).await;
+            if direction == Direction::ToClient && is_held.load(Ordering::Relaxed) {
+                wait_until(&mut state, |state| state.hold_after.is_none()).await?;
+            }
             write_chunk(&writer, &chunk, direction, &mut state).await?;
         }
 
