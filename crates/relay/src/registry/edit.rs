@@ -52,6 +52,9 @@ impl Registry {
             let mut new = old.clone();
             let output = edit(&mut new, DateTime::from_millis(now))
                 .map_err(|error| self.damaged(operation, id, error))?;
+            if old.is_none() && new.is_some() {
+                self.check_not_dropped().await?;
+            }
 
             // The server refuses the swap after the deadline, so the time that `edit` saw is
             // recent.

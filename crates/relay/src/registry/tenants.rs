@@ -251,6 +251,18 @@ impl Registry {
         }
     }
 
+    /// Fails if this is the relay of a tenant that has no outbox left. On MongoDB, a new document
+    /// would bring the dropped database back.
+    pub(super) async fn check_not_dropped(&self) -> Result<()> {
+        if self.home_cache.is_none() || !self.database.outbox_names().await?.is_empty() {
+            return Ok(());
+        }
+
+        let problem =
+            "it has no outbox left; if it was dropped by mistake, restore it from a backup";
+        Err(Error::unsupported(self.database.name(), problem))
+    }
+
     /// Like [`load`](Self::load), for a tenant that may not have the registry's table yet.
     pub(crate) async fn load_new(&self) -> Result<RegistrySnapshot> {
         match self.load().await {

@@ -4,6 +4,7 @@ use bson::{Bson, doc};
 use futures::future::try_join_all;
 use mongodb::Collection;
 use test_support::{shared_mongo, unique};
+use toa_outbox_core::routing::tenant::Tenant;
 use toa_outbox_mongodb::MongoDatabase;
 
 use super::{edit::MAX_EDIT_AGE, records::Approval, *};
@@ -144,4 +145,27 @@ async fn handler_that_has_registered_again_is_not_abandoned() {
     assert!(load().await.is_abandoned);
     registry.register(&request, &before).await.unwrap();
     assert!(!load().await.is_abandoned);
+}
+
+/// A relay can be frozen between any two steps of attaching an outbox.
+#[tokio::test]
+#[ignore = "needs MongoDB"]
+async fn relay_does_not_bring_back_a_dropped_tenant() {
+    let (home, documents) = open().await;
+    let name = unique("tenant");
+    let database = documents.client().database(&name);
+    let host = home.database.capabilities().tenants.unwrap();
+    let tenant = host.open_tenant(&Tenant::parse(&name).unwrap());
+    let cache = RegistryCache::open(home.clone()).await.unwrap();
+    let registry = Registry::of_tenant(&tenant, &cache);
+    let attach = || registry.mark_discovered("orders_outbox", &["hook"]);
+
+    database.create_collection("orders_outbox").await.unwrap();
+    attach().await.unwrap();
+
+    database.drop().await.unwrap();
+    let result = attach().await;
+    let collections = database.list_collection_names().await.unwrap();
+    assert!(collections.is_empty(), "{collections:?}");
+    assert!(result.is_err());
 }
