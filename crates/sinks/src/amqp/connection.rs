@@ -40,8 +40,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Default heartbeat. A half-open connection is detected within two heartbeats.
 const HEARTBEAT_SECS: u16 = 10;
 
-/// RabbitMQ's default frame size in bytes. A bound is required because lapin allocates 64 times the
-/// negotiated size, and a broker may advertise no limit.
+/// RabbitMQ's default frame size in bytes. It bounds lapin's buffers, because a broker may
+/// advertise no limit.
 const DEFAULT_FRAME_MAX: u32 = 131_072;
 
 /// The smallest frame size that RabbitMQ accepts (4096 before version 4.1).
@@ -179,7 +179,7 @@ fn parse(uri: &str) -> Result<AMQPUri, String> {
     let mut uri: AMQPUri = query.to_url().parse().map_err(
         |_| "malformed URI; percent-encode special characters in the user, password and vhost",
     )?;
-    // The parser replaces IPv6 addresses with localhost.
+    // Some versions of the parser replace IPv6 addresses with localhost.
     if let Some(address) = ipv6 {
         uri.authority.host = address.to_owned();
     }
@@ -322,7 +322,7 @@ async fn handshake(
         uri,
         runtime,
         async move |uri: AMQPUri, runtime| {
-            // This closure runs on lapin's I/O thread, which would log passwords and bodies.
+            // This closure runs on lapin's I/O thread.
             silence_lapin_logs();
             let host = uri.authority.host.clone();
             let addresses = lookup_host((&*host, uri.authority.port)).await?.collect();
@@ -345,7 +345,7 @@ async fn handshake(
     .await
 }
 
-/// Disables tracing on lapin's I/O thread, which logs passwords and returned message bodies.
+/// Disables tracing on lapin's I/O thread, which would repeat each error that the sink reports.
 fn silence_lapin_logs() {
     // lapin connects on its I/O thread. Any other thread belongs to the application.
     if std::thread::current().name() == Some("lapin-io-loop") {
@@ -381,7 +381,6 @@ mod tests {
         }
     }
 
-    /// Without a bound, lapin would allocate 137 GB and abort the process.
     #[test]
     fn frame_max_is_always_bounded() {
         let frame = |uri: &str| parse(uri).unwrap().query.frame_max;

@@ -305,7 +305,7 @@ impl Shared {
         }
 
         // Only a new connection helps: the broker has stopped reading this one, or it has run out
-        // of channel ids, since lapin cannot reuse the id of a channel that the broker closed.
+        // of channel ids.
         session.retired.cancel();
         let cause = error.map_or("timed out".into(), |error| error.to_string());
         Err(PublishError::Unavailable(format!(

@@ -208,7 +208,6 @@ async fn declaration_that_overlaps_a_deletion_is_repeated() {
     assert!(sidecar.stop().await.success());
 }
 
-/// At trace level, lapin logs every frame as a list of bytes, including the credentials.
 #[store_test(mongodb)]
 async fn password_is_not_logged_at_trace_level() {
     let (fixture, _) = with_broker(500).await;

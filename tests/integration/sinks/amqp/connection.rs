@@ -231,7 +231,6 @@ async fn hung_channel_times_out() {
     tokio::join!(outbox.shutdown(), other_outbox.shutdown());
 }
 
-/// At trace level, lapin logs the raw bytes of every frame it sends and receives.
 #[store_test(mongodb, workers = 2)]
 async fn trace_log_leaks_no_secrets() {
     if !run_isolated() {
