@@ -96,8 +96,8 @@ async fn batch_with_unencodable_message_publishes_nothing() {
     let sink = Collector::new(amqp.format());
     let builder = library.builder().sink("hook", &["*"], sink.clone());
     let orders = builder.open().await.unwrap();
-    // The second routing key exceeds 255 bytes.
-    for (index, country) in ["fr", &"x".repeat(256), "de"].iter().enumerate() {
+    // AMQP allows neither the second routing key nor the third.
+    for (index, country) in ["fr", &"x".repeat(256), "a\0b", "de"].iter().enumerate() {
         place_order(&orders, country).await;
         eventually(TIMEOUT, "the message is collected", async || {
             sink.messages().len() > index
@@ -110,10 +110,12 @@ async fn batch_with_unencodable_message_publishes_nothing() {
     assert!(matches!(result, Err(BatchError::Failed(_))), "{result:?}");
     assert_eq!(admin.depth(&queue).await, 0);
 
-    // Bisection then delivers the first message and rejects the second.
+    // Bisection then delivers the first message and rejects the next two.
     assert_eq!(amqp.send(&batch[..1]).await, Ok(vec![Outcome::Delivered]));
-    let outcomes = amqp.send(&batch[1..2]).await.unwrap();
-    assert!(matches!(outcomes[..], [Outcome::Reject(_)]), "{outcomes:?}");
+    for invalid in batch[1..3].chunks(1) {
+        let outcomes = amqp.send(invalid).await.unwrap();
+        assert!(matches!(outcomes[..], [Outcome::Reject(_)]), "{outcomes:?}");
+    }
     assert_eq!(admin.depth(&queue).await, 1);
     orders.shutdown().await;
 }

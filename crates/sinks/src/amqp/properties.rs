@@ -66,7 +66,7 @@ impl PublishArgs {
         Ok(args)
     }
 
-    /// Fails if the name exceeds 255 bytes.
+    /// Fails if the name exceeds 255 bytes or contains NUL.
     pub(super) fn exchange(
         addressing: &Addressing,
         message: &Message,
@@ -74,7 +74,7 @@ impl PublishArgs {
         short("the exchange", addressing.exchange(message))
     }
 
-    /// Fails if a name exceeds 255 bytes, or the headers are invalid or do not fit in one frame.
+    /// Fails if a name is invalid, or the headers are invalid or do not fit in one frame.
     /// Oversized headers would make the broker close the connection.
     fn encode(
         addressing: &Addressing,
@@ -127,6 +127,13 @@ fn encode_headers(headers: &Document, max_size: usize) -> Result<FieldTable, Str
 }
 
 fn short(field: &str, text: &str) -> Result<ShortString, String> {
+    if text.contains('\0') {
+        return Err(format!(
+            "{field} contains a null character, which AMQP does not allow; remove it, or delete \
+             the row"
+        ));
+    }
+
     ShortString::try_new(text).map_err(|_| {
         format!(
             "{field} is {} bytes long, but AMQP allows at most 255; shorten it, or delete the row",
