@@ -107,7 +107,8 @@ impl Message {
 
     /// Returns the label of a change, or the name of a named event.
     pub fn label(&self) -> &str {
-        &self.message_type.event_name
+        let name = self.row.event.name();
+        name.unwrap_or(&self.message_type.event_name)
     }
 
     /// Returns the component as `<namespace>.<name>`.
@@ -370,13 +371,14 @@ impl Message {
     }
 }
 
-/// The properties that all messages with one event name share.
+/// The properties that all messages of one route share.
 #[derive(Clone, Debug, Default)]
 pub struct MessageType {
     /// `<namespace>.<name>`.
     pub component: Arc<str>,
     /// In bytes. Both parts of the component may contain dots.
     pub(crate) namespace_len: usize,
+    /// The label, or the matcher of a route for named events.
     pub event_name: Arc<str>,
     pub(crate) entity_fields: EntityFields,
     /// Whether the component was taken over from Toa.
@@ -385,13 +387,6 @@ pub struct MessageType {
 }
 
 impl MessageType {
-    pub(super) fn with_event_name(&self, event_name: &Arc<str>) -> Self {
-        Self {
-            event_name: event_name.clone(),
-            ..self.clone()
-        }
-    }
-
     pub(crate) fn namespace(&self) -> &str {
         &self.component[..self.namespace_len]
     }

@@ -197,11 +197,7 @@ impl Route {
             is_full_event: renderer.full_event,
             encoding,
             has_toa_envelope: renderer.format.envelope.is_toa(is_from_toa),
-            message_type: match event.shared_name() {
-                // A named event's own name replaces the route's matcher.
-                None => self.message_type.clone(),
-                Some(name) => Arc::new(self.message_type.with_event_name(name)),
-            },
+            message_type: self.message_type.clone(),
             address: Address::default(),
             partition: None,
             entity: OnceLock::new(),

@@ -306,18 +306,26 @@ impl Segment {
         }
     }
 
+    /// Returns the text if it needs no evaluation.
+    fn text<'a>(&'a self, message: &'a Message) -> Option<&'a str> {
+        match self {
+            Self::Label => Some(message.label()),
+            _ => self.constant(&message.message_type),
+        }
+    }
+
     fn eval(&self, message: &Message) -> Result<Bson, BoxError> {
         match self {
             #[cfg(feature = "cel")]
             Self::Expression(expression) => Ok(expression.eval(message)?),
             Self::Function(function) => catch_panic(|| function(message)),
             Self::Tenant => Ok(message.tenant().ok_or(NO_TENANT)?.into()),
-            _ => Ok(self.constant(&message.message_type).into()),
+            _ => Ok(self.text(message).into()),
         }
     }
 
     fn render<'a>(&'a self, message: &'a Message) -> Result<Cow<'a, str>, BoxError> {
-        if let Some(text) = self.constant(&message.message_type) {
+        if let Some(text) = self.text(message) {
             return Ok(text.into());
         }
 

@@ -110,7 +110,7 @@ fn start(DeliveryTracer { tracer, kinds }: &DeliveryTracer, sink: &str, message:
         KeyValue::new("messaging.message.body.size", message.body().len() as i64),
         KeyValue::new("toa.sink", sink.to_owned()),
         KeyValue::new("toa.component", message.message_type.component.clone()),
-        KeyValue::new("toa.label", message.message_type.event_name.clone()),
+        KeyValue::new("toa.label", message.label().to_owned()),
         KeyValue::new("toa.attempt", i64::from(message.attempt())),
     ]);
 
