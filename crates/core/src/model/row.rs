@@ -198,9 +198,10 @@ impl Date {
         }
 
         // The library omits the trailing zeros of the fraction.
-        let text = DateTime::from_millis(self.0).try_to_rfc3339_string().ok()?;
-        let digits = text.strip_suffix('Z')?;
-        Some([digits, "0000-00-00T00:00:00.000Z".get(digits.len()..)?].concat())
+        let mut text = DateTime::from_millis(self.0).try_to_rfc3339_string().ok()?;
+        text.pop();
+        text.push_str("0000-00-00T00:00:00.000Z".get(text.len()..)?);
+        Some(text)
     }
 }
 

@@ -180,7 +180,12 @@ impl Message {
     }
 
     pub(super) fn entity_text(&self) -> Option<&str> {
-        self.entity().text.as_deref()
+        let key = self
+            .row
+            .event
+            .name()
+            .and_then(|_| self.row.event.key().as_str());
+        key.or_else(|| self.entity().text.as_deref())
     }
 
     /// Returns the key if no later message with the same result may overtake this one.
