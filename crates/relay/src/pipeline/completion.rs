@@ -211,9 +211,9 @@ impl Completion {
         self.attempts.routes.difference(self.outcome.routes())
     }
 
-    pub(crate) fn new(row: &RowRef, attempts: Attempts) -> Self {
+    pub(crate) fn new(row: RowRef, attempts: Attempts) -> Self {
         Self {
-            row: row.clone(),
+            row,
             attempts,
             outcome: RowOutcome::default(),
             unreported: RouteSet::default(),
@@ -224,7 +224,7 @@ impl Completion {
 
     /// Returns a completion with the same `update` for the first attempt on each of `routes`.
     pub(crate) fn uniform(row: &RowRef, routes: RouteSet, update: &DeliveryUpdate) -> Self {
-        let mut completion = Self::new(row, Attempts::first(routes));
+        let mut completion = Self::new(row.clone(), Attempts::first(routes));
         for route in routes.iter() {
             completion.record(route, Some(update.clone()));
         }
@@ -233,7 +233,7 @@ impl Completion {
 
     /// Splits off the outcomes received so far. `self` keeps the `unacked` routes.
     pub(super) fn split(&mut self, unacked: RouteSet) -> Self {
-        let mut remainder = Self::new(&self.row, self.attempts.restrict(unacked));
+        let mut remainder = Self::new(self.row.clone(), self.attempts.restrict(unacked));
         remainder.unreported = self.outstanding().difference(unacked);
         remainder.outcome.by_writer = self.outcome.by_writer;
         remainder.outcome.is_routed = self.outcome.is_routed;
@@ -337,7 +337,7 @@ pub(super) mod tests {
     /// Returns a completion of the row `id`, with the outcome of each route.
     pub(crate) fn completion(id: &str, updates: &[(usize, DeliveryUpdate)]) -> Completion {
         let attempts = Attempts::first(updates.iter().map(|it| it.0).collect());
-        let mut completion = Completion::new(&RowRef::any(RowId::Text(id.into())), attempts);
+        let mut completion = Completion::new(RowRef::any(RowId::Text(id.into())), attempts);
         for (route, update) in updates {
             completion.record(*route, Some(update.clone()));
         }

@@ -21,7 +21,7 @@ pub(crate) struct Sendable {
 impl Sendable {
     /// Returns the completion of the row, which has no outcome yet.
     pub(crate) fn completion(&self, ack: Option<Ack>) -> Completion {
-        let mut completion = Completion::new(&self.row.to_ref(), self.attempts.clone());
+        let mut completion = Completion::new(self.row.to_ref(), self.attempts.clone());
         completion.ack = ack;
         completion.outcome.by_writer = self.lease.by_writer;
         completion.outcome.is_routed = self.is_routed;

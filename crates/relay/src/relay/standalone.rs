@@ -170,7 +170,7 @@ async fn send_once(
 
     // The worker may send one completion per message. The channel closes once it has finished the
     // job and dropped the handle.
-    let mut completion = Completion::new(&row.to_ref(), attempts.clone());
+    let mut completion = Completion::new(row.to_ref(), attempts.clone());
     while let Some(parts) = receiver.recv().await {
         parts.into_iter().for_each(|part| completion.merge(part));
     }

@@ -282,7 +282,7 @@ async fn run_instance(sim: Arc<Simulation>, number: u64, seed: u64, sinks: &[&st
             |free| free,
         );
 
-        let mut completion = Completion::new(&row.to_ref(), attempts.restrict(claimed));
+        let mut completion = Completion::new(row.to_ref(), attempts.restrict(claimed));
         completion.outcome.event = Some(EventKey::new(&row.event));
         for route in claimed.iter() {
             let update = sim.send(

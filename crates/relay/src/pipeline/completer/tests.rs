@@ -97,7 +97,7 @@ fn deliver(
             Claimant::LaneOwner,
             |free| free,
         );
-        let mut completion = Completion::new(&row, attempts.clone());
+        let mut completion = Completion::new(row.clone(), attempts.clone());
         completion.record(0, Some(DeliveryUpdate::Delivered));
         sender.send(vec![completion]).unwrap();
     }
@@ -194,7 +194,7 @@ async fn stream_update_keeps_pump_claim() {
     };
 
     let (ack, mut acked) = Ack::new(1);
-    let mut postponed = Completion::new(&row, attempts.clone());
+    let mut postponed = Completion::new(row.clone(), attempts.clone());
     let update = DeliveryUpdate::Postponed {
         attempt: Default::default(),
         delay: Duration::ZERO,
@@ -207,7 +207,7 @@ async fn stream_update_keeps_pump_claim() {
     let first_update = updates.recv().await.unwrap();
 
     assert_eq!(claim(), attempts.routes);
-    let mut delivered = Completion::new(&row, attempts.clone());
+    let mut delivered = Completion::new(row.clone(), attempts.clone());
     delivered.record(0, Some(DeliveryUpdate::Delivered));
     sender.send(vec![delivered]).unwrap();
     in_flight.wait_until(|counts| counts.unwritten == 1).await;
@@ -228,7 +228,7 @@ async fn stream_update_keeps_pump_claim() {
 #[test]
 fn completions_of_one_id_are_written_in_sequence() {
     let completions = ["a", "b", "a", "c", "a", "b"]
-        .map(|id| Completion::new(&RowRef::any(RowId::Text(id.into())), Attempts::default()));
+        .map(|id| Completion::new(RowRef::any(RowId::Text(id.into())), Attempts::default()));
     let ids = |round: &Vec<&Completion>| round.iter().map(|it| it.row.to_string()).collect();
     let rounds: Vec<String> = rounds(&completions).iter().map(ids).collect();
     assert_eq!(rounds, ["abc", "ab", "a"]);
@@ -275,7 +275,7 @@ async fn cheap_update_finishes_only_the_start_of_a_run() {
 /// Marks the first route of row `x` as delivered.
 async fn complete(completer: &Completer) {
     let row = RowRef::any(RowId::Text("x".into()));
-    let mut completion = Completion::new(&row, Attempts::first(RouteSet::single(0)));
+    let mut completion = Completion::new(row.clone(), Attempts::first(RouteSet::single(0)));
     completion.record(0, Some(DeliveryUpdate::Delivered));
 
     let batch = [&completion];

@@ -121,7 +121,7 @@ impl Item {
 
         let error = sanitize_reason(error);
         let update = DeliveryUpdate::FailedInOrder { error };
-        let mut completion = Completion::new(row, Attempts::first(*routes));
+        let mut completion = Completion::new(row.clone(), Attempts::first(*routes));
         completion.outcome.event = self.event.clone();
         for route in routes.iter() {
             let earlier = sink.unrecorded.take(&row.id, route, Attempt::default());
@@ -193,7 +193,7 @@ impl Item {
         }
         let row = self.row.as_ref()?;
 
-        let mut completion = Completion::new(row, Attempts::default());
+        let mut completion = Completion::new(row.clone(), Attempts::default());
         completion.outcome.event = self.event.clone();
 
         for (route, attempt, result) in &self.results {
