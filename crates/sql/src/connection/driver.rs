@@ -2,7 +2,12 @@
 //!
 //! sqlx's own `Any` driver cannot use a caller's typed pool or transaction.
 
-use std::{borrow::Cow, path::PathBuf, sync::Arc};
+use std::{
+    borrow::Cow,
+    fmt::{Display, Write},
+    path::PathBuf,
+    sync::Arc,
+};
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -150,13 +155,14 @@ impl Output {
 }
 
 /// Joins numbers or placeholders for an `IN` list. An empty list matches nothing.
-pub fn list(items: impl IntoIterator<Item = impl ToString>) -> String {
-    let items: Vec<_> = items.into_iter().map(|item| item.to_string()).collect();
-    if items.is_empty() {
-        "NULL".to_owned()
-    } else {
-        items.join(", ")
+pub fn list(items: impl IntoIterator<Item = impl Display>) -> String {
+    let mut items = items.into_iter();
+    let mut text = or_null(items.next());
+    for item in items {
+        // Writing to a string cannot fail.
+        let _ = write!(text, ", {item}");
     }
+    text
 }
 
 pub(crate) fn or_null(value: Option<impl ToString>) -> String {
