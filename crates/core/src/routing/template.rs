@@ -480,7 +480,7 @@ mod tests {
         }));
 
         let template = Template::parse("{payload.country}.{label}.{key}").unwrap();
-        assert_eq!(template.render(&placed).unwrap(), "fr.created.8");
+        assert_eq!(template.render(&placed).unwrap(), "fr.placed.8");
         assert_eq!(template.render(&order()).unwrap(), "de.created.7");
 
         let template = Template::parse("orders.{state.country}").unwrap();
