@@ -44,9 +44,6 @@ const HEARTBEAT_SECS: u16 = 10;
 /// advertise no limit.
 const DEFAULT_FRAME_MAX: u32 = 131_072;
 
-/// The smallest frame size that RabbitMQ accepts (4096 before version 4.1).
-const MIN_FRAME_MAX: u32 = 8192;
-
 const USE_AMQPS: &str = "use amqps://, which always verifies the certificate and the host name";
 
 /// See <https://www.rabbitmq.com/docs/uri-query-parameters>.
@@ -254,15 +251,7 @@ fn describe_error(error: &lapin::Error, node: &Node) -> ConnectFailure {
 }
 
 fn io_error_hint(kind: io::ErrorKind, uri: &AMQPUri) -> &'static str {
-    let has_small_frames = uri
-        .query
-        .frame_max
-        .is_none_or(|bytes| bytes < MIN_FRAME_MAX);
-    if is_disconnect(kind) && has_small_frames {
-        // The broker disconnects without an error if frame size negotiation fails.
-        "the broker may have refused frame_max in the broker URI: remove it or set it to at least \
-         8192"
-    } else if is_disconnect(kind) && is_secure(uri) {
+    if is_disconnect(kind) && is_secure(uri) {
         // TLS 1.3 rejects a client certificate after the client starts writing, so a reset can hide
         // the alert.
         "the broker may have rejected the client certificate; check the certificate and key \

@@ -20,9 +20,6 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The smallest frame size that the protocol allows.
-const MIN_FRAME_MAX: u32 = 4096;
-
 /// Dropping it aborts the connection.
 pub(super) struct Session {
     pub(super) node: Node,
@@ -61,8 +58,7 @@ impl Session {
     }
 
     pub(super) fn frame_max(&self) -> usize {
-        let negotiated = self.connection.configuration().frame_max();
-        negotiated.max(MIN_FRAME_MAX) as usize
+        self.connection.configuration().frame_max() as usize
     }
 
     pub(super) fn is_open(&self) -> bool {

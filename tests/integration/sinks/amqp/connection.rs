@@ -263,13 +263,14 @@ async fn trace_log_leaks_no_secrets() {
 }
 
 #[store_test(mongodb, workers = 2)]
-async fn rejected_frame_size_is_reported() {
+async fn frame_size_below_the_minimum_is_raised() {
     let mut fixture = on_shared_broker().await;
+    let consumer = fixture.consumer("created").await;
     fixture.settings.amqp[0] += "?frame_max=1000";
-    let log = LogCapture::start();
-    let sink = Amqp::start(&fixture.settings).unwrap();
-    wait_log(&log, "cannot connect", "frame_max").await;
-    assert!(!sink.is_connected());
+    let outbox = fixture.open().await;
+    commit(&outbox, 1, |_| doc! { "text": "x".repeat(20_000) }).await;
+    consumer.wait_for(1, TIMEOUT).await;
+    outbox.shutdown().await;
 }
 
 #[store_test(mongodb, workers = 2)]
@@ -286,11 +287,12 @@ async fn batches_wait_at_the_channel_limit() {
     fixture.wait_published().await;
     assert!(consumer.duplicates().is_empty());
 
-    // Each channel that the broker closes uses up an id, until the sink reconnects.
+    // Each attempt makes the broker close a channel, so the ids must be used again.
     let log = LogCapture::start();
-    admin.delete_exchange(&fixture.exchange("created")).await;
+    let exchange = fixture.exchange("created");
+    admin.delete_exchange(&exchange).await;
     insert(&fixture, 1, |_| doc! {}).await;
-    wait_log(&log, "cannot open a channel", "").await;
+    wait_log(&log, &format!("no exchange '{exchange}'"), "count=10").await;
     let consumer = fixture.consumer("created").await;
     consumer.wait_for(1, TIMEOUT).await;
     fixture.wait_published().await;

@@ -180,7 +180,7 @@ async fn write_permission_is_enough() {
     fixture.wait_unpublished(3).await;
 }
 
-/// Finding an exchange missing uses up the connection's only channel id.
+/// Finding an exchange missing closes the connection's only channel.
 #[store_test(mongodb)]
 async fn exchanges_are_created_at_the_channel_limit() {
     let (fixture, _) = with_sink("").await;
