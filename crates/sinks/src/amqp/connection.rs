@@ -164,6 +164,11 @@ fn parse(uri: &str) -> Result<AMQPUri, String> {
         return Err("it lists several hosts; give each a URI of its own".into());
     }
 
+    // The parser would send the credentials to localhost.
+    if !authority.is_empty() && (host.is_empty() || host.starts_with(':')) {
+        return Err("it has no host".into());
+    }
+
     let ipv6 = ipv6_host(host);
     // Drops the parameters that only tune an application's own client.
     let query = Query::parse(uri, RULES)?;
@@ -406,6 +411,8 @@ mod tests {
         assert_invalid(&[]);
         assert_invalid(&["http://me:secret@host"]);
         assert_invalid(&["amqp://me:secret@host:port"]);
+        assert_invalid(&["amqp://me:secret@"]);
+        assert_invalid(&["amqp://me:secret@:5672/v"]);
         assert_invalid(&["amqp://host", "me:secret@host"]);
         assert_invalid(&["amqp://me:123/secret@host"]);
         assert_invalid(&["amqp://me:#secret@host"]);
